@@ -1,4 +1,5 @@
-//! The archive in the life of the process: before the member boots, while it serves, and at its end.
+//! Integrates the archive into the process lifecycle: restoring from it before the member boots,
+//! writing it while the member serves, and flushing it at shutdown.
 
 mod failures;
 mod number_file;
@@ -21,100 +22,127 @@ use mainstay_member_runtime::{Handle, Options};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::runtime::Runtime;
 
-use threads::Threads;
+use threads::ArchiveThreads;
 
-/// Time for which the first start of a member waits for a base, before it accepts clients.
-const FIRST_BASE_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a new member waits for its first base snapshot before it accepts clients.
+const FIRST_BASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The archive of `--archive-url`.
-pub(crate) struct Archiving {
+/// The archive configured by `--archive-url`, and the threads that write it.
+pub(crate) struct ArchiveService {
     archive: Archive,
     config: ArchiveConfig,
     /// The member's clock.
     clock: Arc<dyn Clock>,
-    /// Whether this process has made the member with `--archive-restore`.
+    /// Whether this process created the member with `--archive-restore`.
     is_restored: bool,
-    threads: Option<Threads>,
+    threads: Option<ArchiveThreads>,
 }
 
-impl Archiving {
-    /// Checks the URL. Store and keys may still be missing: the member serves without them.
+impl ArchiveService {
+    /// Opens the archive, if one is configured. Only the URL is validated, because the member
+    /// serves even while the store or the encryption keys are unavailable.
     pub(crate) fn open(
         config: &Config,
         options: &Options,
         clock: Arc<dyn Clock>,
-    ) -> anyhow::Result<Option<Archiving>> {
-        let note = options.layout().archive_location();
-        let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note });
+    ) -> anyhow::Result<Option<ArchiveService>> {
+        let location_file = options.layout().archive_location();
+        let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note: location_file });
         let Some(config) = config.archive.clone() else { return Ok(None) };
+
         let keys = Arc::new(Keys::new(config.keys.as_deref()));
         let archive =
-            mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, files);
-        let archive = archive.map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?;
-        let archive = archive
-            .for_requests_up_to(options.max_request_bytes)
-            .with_events(options.events.clone());
+            mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, files)
+                .map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?
+                .for_requests_up_to(options.max_request_bytes)
+                .with_events(options.events.clone());
+
         if config.keys.is_none() && !config.url.starts_with("file:") {
             tracing::warn!(url = %config.url, "the archive is not encrypted: set --archive-keys");
         }
-        Ok(Some(Archiving { archive, config, clock, is_restored: false, threads: None }))
+        Ok(Some(ArchiveService { archive, config, clock, is_restored: false, threads: None }))
     }
 
-    /// Returns whether the member has to come from the archive.
-    pub(crate) fn is_source(&self, config: &Config, options: &Options) -> anyhow::Result<bool> {
+    /// Returns whether the member must be restored from the archive. If the member already
+    /// exists, removes any files left over from an earlier restore.
+    pub(crate) fn needs_restore(&self, config: &Config, options: &Options) -> anyhow::Result<bool> {
         if !self.config.follow && self.config.restore.is_none() {
             return Ok(false);
         }
-        // A crash of a restore can leave the log of --wal-dir without its db.
+
+        // A crash during a restore can leave a WAL in `--wal-dir` without its database.
         if mainstay_wal::exists(&OsDisk, &options.wal_path())? && !restore::is_interrupted(config) {
-            // The replay may be the only copy of a db that was lost.
+            // If the database was lost, the replayed file may be the only remaining copy.
             if options.db_path().exists() {
                 restore::remove_replay(config);
             }
             return Ok(false);
         }
-        // A db without its log may have more than the archive.
-        mainstay_member_runtime::refuse_without_log(&(Arc::new(OsDisk) as Arc<dyn Disk>), options)?;
-        restore::check_flags(config).map(|()| true)
+
+        // A database without a WAL may hold newer data than the archive, so do not replace it.
+        let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+        mainstay_member_runtime::refuse_without_log(&disk, options)?;
+        restore::check_flags(config)?;
+        Ok(true)
     }
 
-    /// Makes the member from the archive. This waits for a promotion, or for an old member to end.
-    pub(crate) fn make_member(&mut self, config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
-        // The first process of a container would ignore these signals.
-        let is_waiting = Arc::new(AtomicBool::new(std::process::id() == 1));
-        for signal in [SIGINT, SIGTERM].into_iter().filter(|_| is_waiting.load(Ordering::Relaxed)) {
-            signal_hook::flag::register_conditional_shutdown(signal, 0, Arc::clone(&is_waiting))?;
+    /// Restores the member from the archive. Blocks until the standby is promoted
+    /// (`--archive-follow`), or until the previous member has stopped (`--archive-restore`).
+    pub(crate) fn restore_member(
+        &mut self,
+        config: &Config,
+        runtime: &Runtime,
+    ) -> anyhow::Result<()> {
+        // PID 1 of a container ignores signals without a handler, so exit explicitly.
+        let is_pid_1 = std::process::id() == 1;
+        let exit_on_signal = Arc::new(AtomicBool::new(is_pid_1));
+        if is_pid_1 {
+            for signal in [SIGINT, SIGTERM] {
+                signal_hook::flag::register_conditional_shutdown(
+                    signal,
+                    0,
+                    Arc::clone(&exit_on_signal),
+                )?;
+            }
         }
-        match self.config.restore.filter(|_| !self.config.follow) {
-            Some(how) => {
-                restore::newest(&self.archive, config, (how, self.config.interval))?;
+
+        match self.config.restore {
+            Some(mode) if !self.config.follow => {
+                restore::restore_latest(&self.archive, config, mode, self.config.interval)?;
                 self.is_restored = true;
             }
-            None => runtime.block_on(standby::run(
+            _ => runtime.block_on(standby::run(
                 self.archive.clone(),
                 config,
                 self.config.interval,
                 Arc::clone(&self.clock),
             ))?,
         }
-        is_waiting.store(false, Ordering::Relaxed);
+
+        exit_on_signal.store(false, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Starts the archive of a member that has published itself, and returns when it may serve.
+    /// Starts archiving, and returns once clients may be served. The member must already have
+    /// published its attributes to the cluster.
     pub(crate) async fn start(&mut self, handle: &Handle, is_new: bool) -> anyhow::Result<()> {
-        let threads = Threads::start(&self.archive, &self.config, handle, self.is_restored);
-        let threads = self.threads.insert(threads.context("failed to start the archive threads")?);
-        // Nothing before the first base can be restored. For a member that came from the archive,
-        // the next start depends on that.
+        let threads = ArchiveThreads::start(&self.archive, &self.config, handle, self.is_restored)
+            .context("failed to start the archive threads")?;
+        let threads = self.threads.insert(threads);
+
+        // Nothing can be restored until the first base snapshot exists. A restored member may
+        // depend on the archive again at its next startup, so it waits without a timeout.
         if self.is_restored || is_new {
-            threads.first_base((!self.is_restored).then_some(FIRST_BASE_PATIENCE)).await;
+            let timeout = if self.is_restored { None } else { Some(FIRST_BASE_TIMEOUT) };
+            threads.wait_for_first_base(timeout).await;
         }
         Ok(())
     }
 
-    /// Archives the rest. Call when no client is served any more.
+    /// Archives the remaining entries. Call this after the member has stopped serving clients.
     pub(crate) fn finish(self) {
-        self.threads.into_iter().for_each(Threads::finish);
+        if let Some(threads) = self.threads {
+            threads.finish();
+        }
     }
 }

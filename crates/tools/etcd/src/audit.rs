@@ -1,4 +1,4 @@
-//! Starts and flushes the audit log that the flags describe.
+//! Opens the audit log at startup and flushes it at shutdown.
 
 use std::time::Duration;
 
@@ -8,27 +8,28 @@ use mainstay_config::AuditConfig;
 
 use crate::startup_log;
 
-/// Starts the audit log if the flags ask for one. The policy is read once: a change needs a
-/// restart, which the log shows.
+/// Starts the audit log if one is configured. The policy is read only once, so changing it
+/// requires a restart, which is visible in the log.
 ///
 /// # Errors
-/// The policy cannot be read, or the file cannot be opened. Each error names its flag.
+/// Fails if the policy cannot be read or the log file cannot be opened. The error names the flag.
 pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<AuditLog>> {
     let Some(config) = config else { return Ok(None) };
+
     let policy = match &config.policy {
         None => Policy::default(),
-        Some(path) => mainstay_etcd::audit_policy(path)?,
+        Some(path) => mainstay_etcd::load_audit_policy(path)?,
     };
-    let rotation = config.rotation.map(startup_log::rotation);
+    let rotation = config.rotation.map(startup_log::rotation_settings);
     let settings = Settings { path: config.path.clone(), rotation, policy };
+
     let audit_log =
         AuditLog::start(settings).map_err(|error| anyhow!("--audit-log-path: {error}"))?;
     tracing::info!(path = %config.path.display(), "calls are recorded in the audit log");
     Ok(Some(audit_log))
 }
 
-/// Waits until all recorded lines are in the file, for at most `timeout`. Lines that are not
-/// written by then are lost.
+/// Waits up to `timeout` for all queued records to be written. Any that remain are lost.
 pub(crate) async fn finish(audit_log: Option<AuditLog>, timeout: Duration) {
     if let Some(audit_log) = audit_log {
         let _ = tokio::time::timeout(timeout, audit_log.flush()).await;

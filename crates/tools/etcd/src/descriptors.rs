@@ -1,4 +1,4 @@
-//! The limit of open files of a server: the check at the start, and the warning near the limit.
+//! Checks the open file limit at startup, and warns when usage approaches it.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -6,53 +6,56 @@ use std::time::{Duration, Instant};
 use mainstay_env_os::{descriptor_limit, open_descriptors};
 use mainstay_types::limits::RESERVED_FDS;
 
-/// Shortest time between two counts. etcd counts every ten minutes, and misses a short peak.
+/// Minimum time between two counts. Upstream counts every ten minutes and misses short peaks.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// A count is followed by a pause of this many times its duration. Old kernels list each descriptor.
+/// The pause after a count, as a multiple of its duration. Counting is slow on old kernels, where
+/// it requires listing every descriptor.
 const PAUSE_FACTOR: u32 = 1_000;
-/// Longest pause, for a count during which the thread did not run.
+/// Caps the pause, in case a count was slow only because the thread was descheduled.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// Time between two warnings (etcd).
+/// Time between two warnings, as in upstream etcd.
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The error of a process with this limit of open files, in etcd's words.
+/// The open file limit is too low to run a member. The message follows upstream etcd.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "file descriptor limit of etcd process is too low; please set higher (limit {0}, recommended \
      more than {RESERVED_FDS})"
 )]
-pub(crate) struct LimitTooLow(u64);
+pub(crate) struct DescriptorLimitTooLow(u64);
 
-/// Refuses a process whose limit of open files is hardly above the member's own need.
+/// Checks that the open file limit leaves some descriptors for client connections.
 ///
 /// # Errors
-/// The limit is too low.
-pub(crate) fn check_limit() -> Result<(), LimitTooLow> {
+/// Fails if the limit does not exceed [`RESERVED_FDS`].
+pub(crate) fn check_limit() -> Result<(), DescriptorLimitTooLow> {
     match descriptor_limit() {
-        limit @ ..=RESERVED_FDS => Err(LimitTooLow(limit)),
+        limit @ ..=RESERVED_FDS => Err(DescriptorLimitTooLow(limit)),
         _ => Ok(()),
     }
 }
 
-/// Starts the thread that warns while 80 % of the descriptors are in use.
+/// Starts a thread that warns while at least 80% of the file descriptors are in use.
 ///
 /// # Errors
-/// The thread could not be started.
-pub(crate) fn monitor() -> io::Result<()> {
-    let count = || {
+/// Fails if the thread cannot be spawned.
+pub(crate) fn start_monitor() -> io::Result<()> {
+    let monitor_usage = || {
         loop {
-            let began = Instant::now();
+            let start = Instant::now();
             let limit = descriptor_limit();
-            // Without `/proc` there is no count. The listeners still warn at the limit.
-            let used = open_descriptors().unwrap_or(0);
-            if used >= limit / 5 * 4 {
-                tracing::warn!(used, limit, "80% of file descriptors are used");
+            // Counting requires `/proc`. Without it, the listeners still warn at the limit.
+            let open_count = open_descriptors().unwrap_or(0);
+
+            if open_count >= limit / 5 * 4 {
+                tracing::warn!(used = open_count, limit, "80% of file descriptors are used");
                 std::thread::sleep(WARN_INTERVAL);
             } else {
-                let pause = began.elapsed() * PAUSE_FACTOR;
+                let pause = start.elapsed() * PAUSE_FACTOR;
                 std::thread::sleep(pause.clamp(COUNT_INTERVAL, PAUSE_MAX));
             }
         }
     };
-    std::thread::Builder::new().name("descriptors".to_owned()).spawn(count).map(drop)
+
+    std::thread::Builder::new().name("descriptors".to_owned()).spawn(monitor_usage).map(drop)
 }

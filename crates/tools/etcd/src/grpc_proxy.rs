@@ -1,6 +1,6 @@
-//! `etcd grpc-proxy start`: the flags of the proxy. The crate `mainstay-grpc-proxy` implements it.
+//! `etcd grpc-proxy start`: translates the flags into settings for `mainstay-grpc-proxy`.
 //!
-//! Flags, texts and defaults are those of etcd (`server/etcdmain/grpc_proxy.go`).
+//! The flags, messages and defaults follow upstream etcd (`server/etcdmain/grpc_proxy.go`).
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -20,74 +20,81 @@ use mainstay_tls::{ReloadThread, ServerTls, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
-use crate::auto_tls::{YEAR, find_or_make};
-use crate::gateway::{discovered, listen, shown};
-use crate::run::end_by;
-use crate::{descriptors, print_texts, startup_log};
+use crate::auto_tls::{YEAR, find_or_generate_certificate};
+use crate::gateway::{args_to_strings, discover_endpoints, listen};
+use crate::run::exit_with_signal;
+use crate::{descriptors, print_output, startup_log};
 
-/// Runs the proxy until a signal ends it.
-pub(crate) fn run(line: &GrpcProxy, args: &[OsString]) -> ExitCode {
-    if let Err(wrong) = check(line) {
-        return print_texts(1, "", &format!("{wrong}\n"));
+/// Runs the proxy until it receives a stop signal.
+pub(crate) fn run(args: &GrpcProxy, raw_args: &[OsString]) -> ExitCode {
+    if let Err(error) = check_flags(args) {
+        return print_output(1, "", &format!("{error}\n"));
     }
-    let mut log = mainstay_logging::Settings::default();
-    if line.debug {
-        log.level = level_named("debug").unwrap_or(log.level);
+
+    let mut log_settings = mainstay_logging::Settings::default();
+    if args.debug {
+        log_settings.level = level_named("debug").unwrap_or(log_settings.level);
     }
-    if let Err(e) = mainstay_logging::init(&log) {
-        return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
+    if let Err(error) = mainstay_logging::init(&log_settings) {
+        return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
-    startup_log::running(&shown(args));
+    startup_log::log_arguments(&args_to_strings(raw_args));
+
     // The blocking pool only reads certificate files.
     let runtime =
         tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
-    let ended = runtime.map_err(Into::into).and_then(|runtime| {
-        let ended = LocalSet::new().block_on(&runtime, start(line));
-        // A file that hangs must not delay the end.
+    let result = runtime.map_err(Into::into).and_then(|runtime| {
+        let result = LocalSet::new().block_on(&runtime, serve_until_signal(args));
+        // A hung file read must not delay the exit.
         runtime.shutdown_background();
-        ended
+        result
     });
-    match ended.and_then(|signal| Ok(end_by(signal)?)) {
+    match result.and_then(|signal| Ok(exit_with_signal(signal)?)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(e) => print_texts(1, "", &format!("{e}\n")),
+        Err(error) => print_output(1, "", &format!("{error}\n")),
     }
 }
 
-/// Refuses unusable flags in etcd's words, and flags that this proxy does not support.
-fn check(line: &GrpcProxy) -> anyhow::Result<()> {
-    let prefix = line.resolver_prefix.as_str();
-    let ttl = line.resolver_ttl;
+/// Rejects invalid flags with upstream's messages, as well as flags that are not supported.
+fn check_flags(args: &GrpcProxy) -> anyhow::Result<()> {
+    let prefix = args.resolver_prefix.as_str();
+    let ttl = args.resolver_ttl;
     if !prefix.is_empty() && ttl < 1 {
         bail!("invalid resolver-ttl {ttl}");
     }
     if prefix.is_empty() && ttl > 0 {
         bail!("invalid resolver-prefix {prefix:?}");
     }
-    if !prefix.is_empty() && line.advertise_client_url.is_empty() {
+    if !prefix.is_empty() && args.advertise_client_url.is_empty() {
         bail!("invalid advertise-client-url \"\"");
     }
-    if line.auto_tls && line.self_signed_cert_validity == 0 {
+
+    if args.auto_tls && args.self_signed_cert_validity == 0 {
         bail!("selfSignedCertValidity is invalid,it should be greater than 0");
     }
-    let lowest = tls_version("tls-min-version", &line.tls_min_version)?;
-    let highest = tls_version("tls-max-version", &line.tls_max_version)?;
-    if let Some((min, max)) = lowest.zip(highest)
+
+    let min_version = parse_tls_version("tls-min-version", &args.tls_min_version)?;
+    let max_version = parse_tls_version("tls-max-version", &args.tls_max_version)?;
+    if let Some((min, max)) = min_version.zip(max_version)
         && min > max
     {
-        let min = line.tls_min_version.as_str();
-        let max = line.tls_max_version.as_str();
-        bail!("min version ({min}) is greater than max version ({max})");
+        let min_name = args.tls_min_version.as_str();
+        let max_name = args.tls_max_version.as_str();
+        bail!("min version ({min_name}) is greater than max version ({max_name})");
     }
-    if lowest == Some(TlsVersion::Tls13) && !list(&line.listen_cipher_suites).is_empty() {
+    if min_version == Some(TlsVersion::Tls13)
+        && !non_empty_items(&args.listen_cipher_suites).is_empty()
+    {
         bail!("cipher suites cannot be configured when only TLS1.3 is enabled");
     }
-    if !line.experimental_leasing_prefix.is_empty() {
+
+    if !args.experimental_leasing_prefix.is_empty() {
         bail!("--experimental-leasing-prefix is not supported in this release");
     }
     Ok(())
 }
 
-fn tls_version(flag: &str, name: &str) -> anyhow::Result<Option<TlsVersion>> {
+fn parse_tls_version(flag: &str, name: &str) -> anyhow::Result<Option<TlsVersion>> {
     match name {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
@@ -97,125 +104,141 @@ fn tls_version(flag: &str, name: &str) -> anyhow::Result<Option<TlsVersion>> {
 }
 
 /// Serves until a signal arrives, and returns its number.
-async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
-    let limits = line.limits.parse::<mainstay_limits::Overrides>();
-    limits.map_err(|e| anyhow!("--limits: {e}"))?.apply();
-    let address = line.listen_addr.as_str();
-    let files = listener_files(line)?;
-    let tls = files.clone().map(ServerTls::load).transpose()?.map(Arc::new);
-    let socket = listen(address).map_err(|e| anyhow!("--listen-addr: {address}: {e}"))?;
+async fn serve_until_signal(args: &GrpcProxy) -> anyhow::Result<i32> {
+    let limits = args
+        .limits
+        .parse::<mainstay_limits::Overrides>()
+        .map_err(|error| anyhow!("--limits: {error}"))?;
+    limits.apply();
+
+    let listen_addr = args.listen_addr.as_str();
+    let tls_settings = listener_tls_settings(args)?;
+    let tls = tls_settings.clone().map(ServerTls::load).transpose()?.map(Arc::new);
+    let socket =
+        listen(listen_addr).map_err(|error| anyhow!("--listen-addr: {listen_addr}: {error}"))?;
     let address = socket.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
     let mut listeners = vec![Listener { socket, tls: tls.clone(), metrics_only: false }];
-    listeners.extend(metrics_listener(line, tls)?);
+    listeners.extend(bind_metrics_listener(args, tls)?);
 
-    let settings = settings(line, files.as_ref()).await?;
-    let endpoints = json_strings(&settings.endpoints);
+    let settings = build_proxy_settings(args, tls_settings.as_ref()).await?;
+    let endpoints_json = json_strings(&settings.endpoints);
     let proxy = Proxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
+
     let keepalive = Keepalive {
-        interval: Some(line.grpc_keepalive_interval).filter(|time| !time.is_zero()),
-        timeout: keepalive_timeout(line.grpc_keepalive_timeout),
-        min_time: line.grpc_keepalive_min_time,
+        interval: Some(args.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
+        timeout: keepalive_timeout(args.grpc_keepalive_timeout),
+        min_time: args.grpc_keepalive_min_time,
     };
-    let streams = u32::try_from(line.max_concurrent_streams).ok();
-    let streams = streams.filter(|streams| *streams > 0).unwrap_or(u32::MAX);
-    let serving = ConnectionSettings { keepalive, max_concurrent_streams: streams };
-    if line.enable_pprof {
+    let max_concurrent_streams = u32::try_from(args.max_concurrent_streams)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .unwrap_or(u32::MAX);
+    let connection_settings = ConnectionSettings { keepalive, max_concurrent_streams };
+    if args.enable_pprof {
         tracing::warn!("--enable-pprof has no effect: there are no profiles");
     }
 
-    descriptors::monitor()?;
-    let _reload = ReloadThread::start(listeners.iter().filter_map(|it| it.tls.as_ref()))?;
+    descriptors::start_monitor()?;
+    let _reload_thread =
+        ReloadThread::start(listeners.iter().filter_map(|listener| listener.tls.as_ref()))?;
     let mut signals = StopSignals::listen()?;
-    let ended = std::cell::Cell::new(SIGTERM);
-    let stop = async { ended.set(signals.recv().await) };
-    tracing::info!(%address, "endpoints.json" = %endpoints, "started gRPC proxy");
+    let received_signal = std::cell::Cell::new(SIGTERM);
+    let shutdown = async { received_signal.set(signals.recv().await) };
+
+    tracing::info!(%address, "endpoints.json" = %endpoints_json, "started gRPC proxy");
     mainstay_logging::notify_ready();
-    proxy.serve(listeners, serving, stop).await;
-    Ok(ended.get())
+    proxy.serve(listeners, connection_settings, shutdown).await;
+    Ok(received_signal.get())
 }
 
-/// Returns the supported suites of `--listen-cipher-suites`, by the rules of a member's list.
-fn cipher_suites(line: &GrpcProxy) -> Result<Option<Vec<String>>, Invalid> {
+/// Parses `--listen-cipher-suites` by the same rules as a member's `--cipher-suites`.
+fn parse_cipher_suites(args: &GrpcProxy) -> Result<Option<Vec<String>>, Invalid> {
     let flag = "listen-cipher-suites";
-    let names = list(&line.listen_cipher_suites);
+    let names = non_empty_items(&args.listen_cipher_suites);
     let mut notices = Vec::new();
     let suites = tls12_suites(flag, &names, &mut notices)?;
-    startup_log::notices(&notices);
+    startup_log::log_notices(&notices);
     Ok((!names.is_empty()).then_some(suites))
 }
 
-/// Timeout for a reply to a keepalive ping. 0 means gRPC's default of 20 s.
-fn keepalive_timeout(given: Duration) -> Duration {
-    Some(given).filter(|time| !time.is_zero()).unwrap_or(Duration::from_secs(20))
+/// Returns the timeout for a keepalive ping, replacing 0 with gRPC's default of 20 seconds.
+fn keepalive_timeout(flag_value: Duration) -> Duration {
+    if flag_value.is_zero() { Duration::from_secs(20) } else { flag_value }
 }
 
-fn path(given: &Path) -> Option<PathBuf> {
-    Some(given.as_os_str()).filter(|path| !path.is_empty()).map(PathBuf::from)
+fn non_empty_path(path: &Path) -> Option<PathBuf> {
+    if path.as_os_str().is_empty() { None } else { Some(path.to_owned()) }
 }
 
-fn list(given: &[String]) -> Vec<String> {
-    let items = given.iter().map(|item| item.trim());
+fn non_empty_items(flag_values: &[String]) -> Vec<String> {
+    let items = flag_values.iter().map(|item| item.trim());
     items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns the certificate files of the client listener, if its connections are encrypted.
-fn listener_files(line: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>> {
-    let named = (path(&line.cert_file), path(&line.key_file));
-    let (cert, key) = match named {
+/// Returns the client listener's TLS settings, or `None` if it serves plaintext.
+fn listener_tls_settings(args: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>> {
+    let (cert, key) = match (non_empty_path(&args.cert_file), non_empty_path(&args.key_file)) {
         (Some(cert), Some(key)) => (cert, key),
-        (None, None) if path(&line.trusted_ca_file).is_some() => {
+        (None, None) if non_empty_path(&args.trusted_ca_file).is_some() => {
             bail!("--trusted-ca-file needs --cert-file and --key-file");
         }
-        (None, None) if !line.auto_tls => return Ok(None),
+        (None, None) if !args.auto_tls => return Ok(None),
         (None, None) => {
-            let dir = line.data_dir.join("fixtures/proxy");
-            let address = line.listen_addr.as_str();
+            let dir = args.data_dir.join("fixtures/proxy");
+            let address = args.listen_addr.as_str();
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let years = u32::try_from(line.self_signed_cert_validity)?;
-            let hosts = Some(host.to_owned()).filter(|host| !host.is_empty());
-            find_or_make(&dir, hosts.into_iter().collect(), YEAR.saturating_mul(years))?
+            let years = u32::try_from(args.self_signed_cert_validity)?;
+            let hosts = if host.is_empty() { Vec::new() } else { vec![host.to_owned()] };
+            find_or_generate_certificate(&dir, hosts, YEAR.saturating_mul(years))?
         }
         _ => bail!("--cert-file and --key-file must be set together"),
     };
-    let suites = cipher_suites(line)?;
+
+    let cipher_suites = parse_cipher_suites(args)?;
     Ok(Some(TlsSettings {
-        trusted_ca_file: path(&line.trusted_ca_file),
-        client_cert_auth: path(&line.trusted_ca_file).is_some(),
-        crl_file: path(&line.client_crl_file),
-        min_version: tls_version("tls-min-version", &line.tls_min_version)?
+        trusted_ca_file: non_empty_path(&args.trusted_ca_file),
+        client_cert_auth: non_empty_path(&args.trusted_ca_file).is_some(),
+        crl_file: non_empty_path(&args.client_crl_file),
+        min_version: parse_tls_version("tls-min-version", &args.tls_min_version)?
             .unwrap_or(TlsVersion::Tls12),
-        max_version: tls_version("tls-max-version", &line.tls_max_version)?,
-        cipher_suites: suites,
+        max_version: parse_tls_version("tls-max-version", &args.tls_max_version)?,
+        cipher_suites,
         ..TlsSettings::new(cert, key)
     }))
 }
 
-fn metrics_listener(
-    line: &GrpcProxy,
+fn bind_metrics_listener(
+    args: &GrpcProxy,
     tls: Option<Arc<ServerTls>>,
 ) -> anyhow::Result<Option<Listener>> {
-    let url = line.metrics_addr.as_str();
+    let url = args.metrics_addr.as_str();
     if url.is_empty() {
         return Ok(None);
     }
-    let wrong = || anyhow!("--metrics-addr: {url:?} is not of the form http://host:port");
-    let (scheme, address) = url.split_once("://").ok_or_else(wrong)?;
+
+    let invalid_url_error =
+        || anyhow!("--metrics-addr: {url:?} is not of the form http://host:port");
+    let (scheme, address) = url.split_once("://").ok_or_else(invalid_url_error)?;
     let tls = match (scheme, tls) {
         ("http", _) => None,
         ("https", Some(tls)) => Some(tls),
         ("https", None) => bail!("--metrics-addr: https needs --cert-file"),
-        _ => return Err(wrong()),
+        _ => return Err(invalid_url_error()),
     };
-    let socket = listen(address.trim_end_matches('/'));
-    let socket = socket.map_err(|e| anyhow!("--metrics-addr: {url}: {e}"))?;
+
+    let socket = listen(address.trim_end_matches('/'))
+        .map_err(|error| anyhow!("--metrics-addr: {url}: {error}"))?;
     tracing::info!(address = %socket.local_addr()?, "gRPC proxy listening for metrics");
     Ok(Some(Listener { socket, tls, metrics_only: true }))
 }
 
-async fn settings(line: &GrpcProxy, files: Option<&TlsSettings>) -> anyhow::Result<Settings> {
-    let identity = match (path(&line.cert), path(&line.key)) {
+async fn build_proxy_settings(
+    args: &GrpcProxy,
+    listener_tls: Option<&TlsSettings>,
+) -> anyhow::Result<Settings> {
+    let identity = match (non_empty_path(&args.cert), non_empty_path(&args.key)) {
         (Some(cert), Some(key)) => {
             check_no_common_name(&cert)?;
             Some((cert, key))
@@ -223,67 +246,71 @@ async fn settings(line: &GrpcProxy, files: Option<&TlsSettings>) -> anyhow::Resu
         (None, None) => None,
         _ => bail!("--cert and --key must be set together"),
     };
-    let mut endpoints = list(&line.cluster.endpoints);
-    if !line.cluster.discovery_srv.is_empty() {
-        let found = discovered(&line.cluster, line.cacert.as_os_str()).await?;
-        if !found.is_empty() {
-            endpoints = found.into_iter().map(|(endpoint, _)| endpoint).collect();
+
+    let mut endpoints = non_empty_items(&args.cluster.endpoints);
+    if !args.cluster.discovery_srv.is_empty() {
+        let srv_endpoints = discover_endpoints(&args.cluster, args.cacert.as_os_str()).await?;
+        if !srv_endpoints.is_empty() {
+            endpoints = srv_endpoints.into_iter().map(|(endpoint, _)| endpoint).collect();
         }
     }
     if endpoints.is_empty() {
         bail!("--endpoints lists no members");
     }
-    let bytes = |given: i64| usize::try_from(given).ok().filter(|bytes| *bytes > 0);
-    let keepalive = line.dial_keepalive_time;
-    let usual = Options::default();
-    let upstream = Options {
-        keepalive_time: keepalive.max(Duration::from_secs(10)),
-        keepalive_timeout: keepalive_timeout(line.dial_keepalive_timeout),
-        send_bytes_max: bytes(line.max_send_bytes).unwrap_or(usual.send_bytes_max),
-        receive_bytes_max: bytes(line.max_recv_bytes).unwrap_or(usual.receive_bytes_max),
-        ca_file: path(&line.cacert),
+
+    let to_byte_limit = |value: i64| usize::try_from(value).ok().filter(|limit| *limit > 0);
+    let keepalive_time = args.dial_keepalive_time;
+    let defaults = Options::default();
+    let member_dial_options = Options {
+        keepalive_time: keepalive_time.max(Duration::from_secs(10)),
+        keepalive_timeout: keepalive_timeout(args.dial_keepalive_timeout),
+        send_bytes_max: to_byte_limit(args.max_send_bytes).unwrap_or(defaults.send_bytes_max),
+        receive_bytes_max: to_byte_limit(args.max_recv_bytes).unwrap_or(defaults.receive_bytes_max),
+        ca_file: non_empty_path(&args.cacert),
         identity,
-        skip_verify: line.insecure_skip_tls_verify,
+        skip_verify: args.insecure_skip_tls_verify,
         uses_proxy_variables: true,
-        ..usual.clone()
+        ..defaults.clone()
     };
-    let own = Options {
-        wants_tls: files.is_some(),
-        ca_file: files.and_then(|files| files.trusted_ca_file.clone()),
-        identity: files.map(|files| (files.cert_file.clone(), files.key_file.clone())),
-        // No CA has signed a certificate that the proxy made itself.
-        skip_verify: path(&line.cert_file).is_none() && files.is_some(),
-        ..usual
+
+    let self_dial_options = Options {
+        wants_tls: listener_tls.is_some(),
+        ca_file: listener_tls.and_then(|tls| tls.trusted_ca_file.clone()),
+        identity: listener_tls.map(|tls| (tls.cert_file.clone(), tls.key_file.clone())),
+        // A self-signed certificate cannot be verified against a CA.
+        skip_verify: non_empty_path(&args.cert_file).is_none() && listener_tls.is_some(),
+        ..defaults
     };
-    let prefix = line.resolver_prefix.as_str();
-    let resolver = Resolver { prefix: prefix.to_owned(), ttl_seconds: line.resolver_ttl };
-    let sync = line.endpoints_auto_sync_interval;
+
+    let prefix = args.resolver_prefix.as_str();
+    let resolver = Resolver { prefix: prefix.to_owned(), ttl_seconds: args.resolver_ttl };
+    let sync_interval = args.endpoints_auto_sync_interval;
     Ok(Settings {
         endpoints,
-        upstream,
-        pings: (!keepalive.is_zero()).then_some(line.permit_without_stream),
-        sync_interval: Some(sync).filter(|interval| !interval.is_zero()),
-        advertise_client_url: line.advertise_client_url.to_owned(),
-        own,
-        resolver: Some(resolver).filter(|_| !prefix.is_empty()),
-        namespace: line.namespace.to_owned(),
-        in_order: line.experimental_serializable_ordering,
-        logs_calls: line.experimental_enable_grpc_logging,
+        upstream: member_dial_options,
+        pings: (!keepalive_time.is_zero()).then_some(args.permit_without_stream),
+        sync_interval: Some(sync_interval).filter(|interval| !interval.is_zero()),
+        advertise_client_url: args.advertise_client_url.to_owned(),
+        own: self_dial_options,
+        resolver: (!prefix.is_empty()).then_some(resolver),
+        namespace: args.namespace.to_owned(),
+        in_order: args.experimental_serializable_ordering,
+        logs_calls: args.experimental_enable_grpc_logging,
     })
 }
 
-/// Refuses a certificate with a common name. Members take that name for a user's, so every client
-/// of the proxy would act as this user.
+/// Rejects a certificate that has a common name. Members treat it as a user name, so every client
+/// of the proxy would act as that user.
 fn check_no_common_name(cert: &Path) -> anyhow::Result<()> {
-    let chain = mainstay_certificates::read_certificates(cert);
-    let chain = chain.map_err(|e| anyhow!("--cert {}: {e}", cert.display()))?;
+    let chain = mainstay_certificates::read_certificates(cert)
+        .map_err(|error| anyhow!("--cert {}: {error}", cert.display()))?;
     match chain.first().and_then(mainstay_tls::common_name).filter(|name| !name.is_empty()) {
         None => Ok(()),
         Some(name) => {
-            let path = cert.display();
+            let cert_path = cert.display();
             Err(anyhow!(
-                "--cert {path} has the common name {name:?}, and every client would act as that \
-                 user: use one without a common name"
+                "--cert {cert_path} has the common name {name:?}, and every client would act as \
+                 that user: use one without a common name"
             ))
         }
     }

@@ -1,4 +1,4 @@
-//! The thread `insight`, which ends a period once per second (docs/design/insight.md).
+//! The `insight` thread, which samples the member's state every second (docs/design/insight.md).
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -15,210 +15,250 @@ use mainstay_proto::mainstaypb::{self as pb, delay::Kind};
 use mainstay_types::{MemberId, Term};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Least time between two sums of the groups, and between two writes of the file.
-const MINUTE: Duration = Duration::from_secs(60);
-/// A shorter loss of time within a period is not kept.
+/// Minimum time between two measurements of the key groups' sizes.
+const GROUP_SIZES_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum time between two writes of the history file, except at shutdown.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// Delays that add up to less than this within one period are not recorded.
 const DELAY_MIN: Duration = Duration::from_millis(100);
-/// Time for which the end of the process waits for the file.
+/// How long shutdown waits for the history file to be written.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
-/// The file is written only on a disk with this many free bytes, and read only up to this size.
-const FILE_ROOM_BYTES: u64 = 32 << 20;
+/// The size limit for loading the history file, and the free disk space required to write it.
+const HISTORY_FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// Returns the member's counts, events and runtime settings.
+/// Creates the shared state that holds the member's request counts, events and runtime settings.
 pub(crate) fn new(config: &Config) -> Arc<Insight> {
     Arc::new(Insight::new(Settings::new(config), config.insight))
 }
 
-/// The running thread.
-pub(crate) struct Collector {
-    /// Dropping it ends the thread.
-    stop: Sender<()>,
-    ended: Receiver<()>,
+/// A handle to the `insight` thread.
+pub(crate) struct InsightCollector {
+    /// Dropping this sender stops the thread.
+    stop_tx: Sender<()>,
+    /// Disconnects when the thread exits.
+    exit_rx: Receiver<()>,
 }
 
-impl Collector {
-    pub(crate) fn start(insight: Arc<Insight>, handle: Handle) -> io::Result<Collector> {
-        let (stop, stopped) = mpsc::channel();
-        let (alive, ended) = mpsc::channel::<()>();
+impl InsightCollector {
+    pub(crate) fn start(insight: Arc<Insight>, handle: Handle) -> io::Result<InsightCollector> {
+        let (stop_tx, stop_rx) = mpsc::channel();
+        let (exit_tx, exit_rx) = mpsc::channel::<()>();
         std::thread::Builder::new().name("insight".into()).spawn(move || {
-            contained(|| load(&insight, &file_of(&handle)));
-            let run = || Thread::new(Arc::clone(&insight), handle.clone()).run(&stopped);
-            while contained(run).is_none()
-                && stopped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout)
-            {}
-            drop(alive);
+            contained(|| load_history(&insight, &history_path(&handle)));
+
+            let run_sampler =
+                || PeriodSampler::new(Arc::clone(&insight), handle.clone()).run(&stop_rx);
+            // After a panic, wait for one period and restart, unless the member is stopping.
+            while contained(run_sampler).is_none() {
+                if stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout) {
+                    break;
+                }
+            }
+            drop(exit_tx);
         })?;
-        Ok(Collector { stop, ended })
+        Ok(InsightCollector { stop_tx, exit_rx })
     }
 
-    /// Waits a bounded time for the file for the next start.
+    /// Stops the thread, and waits briefly for it to save the history for the next startup.
     pub(crate) fn finish(self) {
-        drop(self.stop);
-        let _ = self.ended.recv_timeout(FINISH_TIMEOUT);
+        drop(self.stop_tx);
+        let _ = self.exit_rx.recv_timeout(FINISH_TIMEOUT);
     }
 }
 
-fn file_of(handle: &Handle) -> PathBuf {
+fn history_path(handle: &Handle) -> PathBuf {
     handle.options().layout().insight()
 }
 
-/// Takes over the past of the last process.
-fn load(insight: &Insight, path: &Path) {
-    if std::fs::metadata(path).is_ok_and(|found| found.len() < FILE_ROOM_BYTES)
-        && let Some((bytes, mut past)) = std::fs::read(path).ok().zip(insight.past())
+/// Loads the history saved by the previous process.
+fn load_history(insight: &Insight, path: &Path) {
+    if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() < HISTORY_FILE_BYTES_MAX)
+        && let Some((bytes, mut history)) = std::fs::read(path).ok().zip(insight.past())
     {
-        past.load(&bytes);
+        history.load(&bytes);
     }
 }
 
-/// The totals at the end of the last period.
-struct Thread {
+/// The state of the `insight` thread: the cumulative totals at the end of the previous period.
+struct PeriodSampler {
     insight: Arc<Insight>,
     handle: Handle,
     path: PathBuf,
-    ended: Instant,
-    times: ProcessTimes,
-    waits: RunQueueWaits,
-    syncs: Vec<u64>,
+    period_start: Instant,
+    process_times: ProcessTimes,
+    run_queue_waits: RunQueueWaits,
+    fsync_counts: Vec<u64>,
     leader: (MemberId, Term),
-    /// Time of the last sum of the groups, and the applied index then.
-    summed: Option<(Instant, u64)>,
+    /// The time and applied index at which the sizes of the key groups were last measured.
+    last_size_measurement: Option<(Instant, u64)>,
 }
 
-impl Thread {
-    fn new(insight: Arc<Insight>, handle: Handle) -> Thread {
-        let path = file_of(&handle);
-        let ended = Instant::now();
-        let times = ProcessTimes::read();
-        let syncs = handle.stats().wal_fsync.counts();
-        Thread {
+impl PeriodSampler {
+    fn new(insight: Arc<Insight>, handle: Handle) -> PeriodSampler {
+        let path = history_path(&handle);
+        let period_start = Instant::now();
+        let process_times = ProcessTimes::read();
+        let fsync_counts = handle.stats().wal_fsync.counts();
+        PeriodSampler {
             insight,
             handle,
             path,
-            ended,
-            times,
-            waits: RunQueueWaits::default(),
-            syncs,
+            period_start,
+            process_times,
+            run_queue_waits: RunQueueWaits::default(),
+            fsync_counts,
             leader: Default::default(),
-            summed: None,
+            last_size_measurement: None,
         }
     }
 
-    fn run(mut self, stopped: &Receiver<()>) {
-        let mut saved = None::<Instant>;
+    fn run(mut self, stop_rx: &Receiver<()>) {
+        let mut saved_at = None::<Instant>;
         loop {
-            let asleep = Instant::now();
-            let is_last = stopped.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout);
+            let sleep_start = Instant::now();
+            let is_stopping = stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout);
+
             self.insight.settings.expire(now());
-            self.note_leader();
-            let (state, delays) = self.measure(asleep.elapsed().saturating_sub(PERIOD));
-            // If a report keeps the past, the requests count in the next period.
-            let file = self.insight.past().and_then(|mut past| {
-                past.close_period(state, delays);
-                (is_last || saved.is_none_or(|at| at.elapsed() >= MINUTE) && past.take_incident())
-                    .then(|| past.save(now()))
-            });
-            if let Some(bytes) = file {
-                saved = Some(Instant::now());
-                // The member needs nothing of this file.
-                let _ = self.save(&bytes);
+            self.record_leader_change();
+            let wakeup_delay = sleep_start.elapsed().saturating_sub(PERIOD);
+            let (period, delays) = self.measure_period(wakeup_delay);
+
+            // If a report has the history locked, the requests count toward the next period.
+            let mut encoded_history = None;
+            if let Some(mut history) = self.insight.past() {
+                history.close_period(period, delays);
+                let may_save = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
+                if is_stopping || (may_save && history.take_incident()) {
+                    encoded_history = Some(history.save(now()));
+                }
             }
-            if is_last {
+
+            // Write the file only after the lock has been released.
+            if let Some(bytes) = encoded_history {
+                saved_at = Some(Instant::now());
+                // Errors are ignored, because the member does not depend on this file.
+                let _ = self.save_history(&bytes);
+            }
+
+            if is_stopping {
                 return;
             }
         }
     }
 
-    /// Every member words this event alike, so that a report can drop the copies.
-    fn note_leader(&mut self) {
+    /// Records an election event if the leader or term has changed. All members use the same
+    /// message, so that reports can remove the duplicates.
+    fn record_leader_change(&mut self) {
         let status = self.handle.raft_status();
         if status.leader != MemberId::NONE && (status.leader, status.term) != self.leader {
             self.leader = (status.leader, status.term);
-            let text = format!("{} leads in term {}", status.leader, status.term);
+            let message = format!("{} leads in term {}", status.leader, status.term);
             self.insight.events.record(ClusterEvent {
                 kind: EventKind::Election,
                 subject: Some(status.leader),
-                text,
+                text: message,
                 detail: String::new(),
             });
         }
     }
 
-    /// Returns the member's state and its delays since the last call. The thread has woken `late`.
-    fn measure(&mut self, late: Duration) -> (pb::Period, Vec<pb::Delay>) {
-        let length = std::mem::replace(&mut self.ended, Instant::now()).elapsed();
-        let before = std::mem::replace(&mut self.times, ProcessTimes::read());
-        let cpu = self.times.cpu.saturating_sub(before.cpu);
-        let throttled = self.times.throttled.saturating_sub(before.throttled);
-        // Reading all threads would be a large part of an idle member's work.
-        let wait = if cpu >= length / 100 { self.waits.longest() } else { Duration::ZERO };
-        let [disk, apply] = self.handle.delays(length);
-        let end = now();
-        let backend = self.handle.backend();
-        let start = end - length.as_millis() as i64;
-        let delays = [
-            (Kind::Disk, disk),
-            (Kind::Apply, apply),
-            (Kind::Throttled, throttled),
-            (Kind::CpuWait, wait),
-            (Kind::Paused, late),
-        ];
-        let delay = |(kind, time): (Kind, Duration)| pb::Delay {
-            kind: kind.into(),
-            start,
-            end,
-            micros: time.min(length).as_micros() as u64,
+    /// Returns the member's state and the delays since the previous call. `wakeup_delay` is how
+    /// much longer than requested this thread slept.
+    fn measure_period(&mut self, wakeup_delay: Duration) -> (pb::Period, Vec<pb::Delay>) {
+        let period_length = std::mem::replace(&mut self.period_start, Instant::now()).elapsed();
+        let previous_times = std::mem::replace(&mut self.process_times, ProcessTimes::read());
+        let cpu_time = self.process_times.cpu.saturating_sub(previous_times.cpu);
+        let throttled_time = self.process_times.throttled.saturating_sub(previous_times.throttled);
+        // Skip this on an idle member, where reading every thread's statistics would be a
+        // large share of its CPU usage.
+        let cpu_wait = if cpu_time >= period_length / 100 {
+            self.run_queue_waits.longest()
+        } else {
+            Duration::ZERO
         };
-        let state = pb::Period {
-            start,
-            end,
+        let [disk_delay, apply_delay] = self.handle.delays(period_length);
+
+        let end_ms = now();
+        let backend = self.handle.backend();
+        let start_ms = end_ms - period_length.as_millis() as i64;
+        let delays = [
+            (Kind::Disk, disk_delay),
+            (Kind::Apply, apply_delay),
+            (Kind::Throttled, throttled_time),
+            (Kind::CpuWait, cpu_wait),
+            (Kind::Paused, wakeup_delay),
+        ];
+        let to_proto = |(kind, duration): (Kind, Duration)| pb::Delay {
+            kind: kind.into(),
+            start: start_ms,
+            end: end_ms,
+            micros: duration.min(period_length).as_micros() as u64,
+        };
+
+        let period = pb::Period {
+            start: start_ms,
+            end: end_ms,
             revision: self.handle.view().revision(),
             db_bytes: backend.size(),
             db_bytes_in_use: backend.size_in_use(),
-            resident_bytes: self.times.resident_bytes,
+            resident_bytes: self.process_times.resident_bytes,
             watchers: self.handle.stats().watchers.get().cast_unsigned(),
             is_leader: self.handle.leads(),
-            cpu_micros: cpu.as_micros() as u64,
-            throttled_micros: throttled.as_micros() as u64,
+            cpu_micros: cpu_time.as_micros() as u64,
+            throttled_micros: throttled_time.as_micros() as u64,
+            syncs: self.take_fsync_histogram(),
+            sizes: self.measure_group_sizes_if_due(),
             ..pb::Period::default()
         };
-        let state = pb::Period { syncs: self.new_syncs(), sizes: self.sizes_if_due(), ..state };
-        (state, delays.into_iter().filter(|(_, time)| *time >= DELAY_MIN).map(delay).collect())
+        let significant_delays = delays
+            .into_iter()
+            .filter(|(_, duration)| *duration >= DELAY_MIN)
+            .map(to_proto)
+            .collect();
+        (period, significant_delays)
     }
 
-    fn new_syncs(&mut self) -> Vec<u64> {
-        let before = std::mem::replace(&mut self.syncs, self.handle.stats().wal_fsync.counts());
-        // The first bucket of the metric ends at a millisecond, and the others double too.
+    /// Returns a latency histogram of the WAL syncs since the previous call.
+    fn take_fsync_histogram(&mut self) -> Vec<u64> {
+        let previous_counts =
+            std::mem::replace(&mut self.fsync_counts, self.handle.stats().wal_fsync.counts());
+
+        // Bucket bounds double in both histograms, but the metric's first bound is 1 ms.
         let mut buckets = vec![0; bucket_of(1000)];
-        buckets.extend(self.syncs.iter().zip(before).map(|(now, before)| now - before));
-        buckets.truncate(buckets.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1));
+        for (count, previous_count) in self.fsync_counts.iter().zip(previous_counts) {
+            buckets.push(count - previous_count);
+        }
+
+        while buckets.last() == Some(&0) {
+            buckets.pop();
+        }
         buckets
     }
 
-    fn sizes_if_due(&mut self) -> Vec<pb::UsageRow> {
-        let applied = self.handle.raft_status().applied.0;
-        if self.summed.is_some_and(|(at, index)| at.elapsed() < MINUTE || index == applied)
-            || !self.insight.counts_requests()
-        {
+    fn measure_group_sizes_if_due(&mut self) -> Vec<pb::UsageRow> {
+        let applied_index = self.handle.raft_status().applied.0;
+        let is_up_to_date = self.last_size_measurement.is_some_and(|(time, index)| {
+            time.elapsed() < GROUP_SIZES_INTERVAL || index == applied_index
+        });
+        if is_up_to_date || !self.insight.counts_requests() {
             return Vec::new();
         }
-        self.summed = Some((Instant::now(), applied));
-        let index = self.handle.view().key_index().clone();
-        mainstay_insight::usage(
-            &index,
-            &pb::UsageRequest { by_group: true, limit: 32, ..Default::default() },
-        )
-        .rows
+
+        self.last_size_measurement = Some((Instant::now(), applied_index));
+        let key_index = self.handle.view().key_index().clone();
+        let request = pb::UsageRequest { by_group: true, limit: 32, ..Default::default() };
+        mainstay_insight::usage(&key_index, &request).rows
     }
 
-    fn save(&self, bytes: &[u8]) -> io::Result<()> {
-        let has_room = self.handle.disk_state() == DiskState::HasRoom
-            && self.handle.disk_space().0 >= FILE_ROOM_BYTES;
-        if !has_room || !self.insight.counts_requests() {
+    fn save_history(&self, bytes: &[u8]) -> io::Result<()> {
+        let has_free_space = self.handle.disk_state() == DiskState::HasRoom
+            && self.handle.disk_space().0 >= HISTORY_FILE_BYTES_MAX;
+        if !has_free_space || !self.insight.counts_requests() {
             return Ok(());
         }
-        let new = self.path.with_extension("new");
-        mainstay_env_os::create_private_file(&new)?.write_all(bytes)?;
-        std::fs::rename(new, &self.path)
+
+        let temp_path = self.path.with_extension("new");
+        mainstay_env_os::create_private_file(&temp_path)?.write_all(bytes)?;
+        std::fs::rename(temp_path, &self.path)
     }
 }

@@ -1,7 +1,9 @@
-//! Loads the files that a member's flags name.
+//! Loads and validates the files that a member's flags refer to.
 //!
 //! The member calls these functions at startup, and `etcdctl trial` calls them through
-//! [`check_files`]. Any file that can prevent a startup belongs in both.
+//! [`check_files`], which is the place to start reading. Any file that can prevent startup must be
+//! checked on both paths. Because a trial runs next to a live member, nothing here may write files
+//! or open listeners.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,131 +28,143 @@ pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
     (dir.join("cert.pem"), dir.join("key.pem"))
 }
 
-/// Reads the file of `--audit-policy-file`.
+/// Loads the policy from the file given by `--audit-policy-file`.
 ///
 /// # Errors
-/// The file cannot be read or is invalid.
-pub fn audit_policy(path: &Path) -> anyhow::Result<Policy> {
-    let wrong = |why: String| anyhow!("--audit-policy-file {}: {why}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-    let calls = METHODS.iter().map(|method| &method.path[1..]);
-    let calls: Vec<&str> = calls.chain(HANDSHAKES).collect();
-    Policy::read(&text, &calls).map_err(|error| wrong(error.to_string()))
+/// Fails if the file cannot be read or is not a valid policy.
+pub fn load_audit_policy(path: &Path) -> anyhow::Result<Policy> {
+    let flag_error = |reason: String| anyhow!("--audit-policy-file {}: {reason}", path.display());
+    let yaml = std::fs::read_to_string(path).map_err(|error| flag_error(error.to_string()))?;
+    let calls: Vec<&str> =
+        METHODS.iter().map(|method| &method.path[1..]).chain(HANDSHAKES).collect();
+    Policy::read(&yaml, &calls).map_err(|error| flag_error(error.to_string()))
 }
 
 /// Parses `--auth-token`, and also returns the names of its unknown options.
 ///
 /// # Errors
-/// The value is invalid.
-pub fn token_kind(config: &Config) -> Result<(TokenKind, Vec<String>), TokenOptionError> {
+/// Fails if the flag's value is invalid.
+pub fn parse_auth_token_flag(
+    config: &Config,
+) -> Result<(TokenKind, Vec<String>), TokenOptionError> {
     TokenKind::parse(&config.auth.token, |text| number::parse_duration(text).ok())
 }
 
-/// Why a check did not pass.
+/// The reason why one of the checks in [`check_files`] did not pass.
 #[derive(Debug)]
+// RENAME CheckError=StartupCheckError
 pub enum CheckError {
-    /// The caller has no access to a file, so the result is unknown.
+    /// The caller cannot access a file, so the result is unknown.
     Inaccessible(anyhow::Error),
     /// The member would not start.
     Invalid(anyhow::Error),
 }
 
-/// Translates a path of the member into one that the caller can read.
-pub type Locate<'a> = &'a dyn Fn(&Path) -> anyhow::Result<PathBuf>;
+/// Translates a path as the member sees it into one that the caller can read.
+pub type PathResolver<'a> = &'a dyn Fn(&Path) -> anyhow::Result<PathBuf>;
 
 /// Loads what a member loads before it opens its data directory, without writing or listening.
 /// Returns the name and the result of each check.
 pub fn check_files(
     config: &Config,
-    locate: Locate<'_>,
+    resolve_path: PathResolver<'_>,
 ) -> [(&'static str, Result<(), CheckError>); 5] {
     [
-        ("certificates", check_client_tls(config, locate)),
-        ("peer-certificates", check_peer_tls(config, locate)),
-        ("--auth-token", check_tokens(config, locate)),
-        ("--audit-policy-file", check_audit_policy(config, locate)),
+        ("certificates", check_client_tls(config, resolve_path)),
+        ("peer-certificates", check_peer_tls(config, resolve_path)),
+        ("--auth-token", check_tokens(config, resolve_path)),
+        ("--audit-policy-file", check_audit_policy(config, resolve_path)),
         ("--archive-url", check_archive_url(config)),
     ]
 }
 
-fn invalid(error: impl Into<anyhow::Error>) -> CheckError {
+fn invalid_config(error: impl Into<anyhow::Error>) -> CheckError {
     CheckError::Invalid(error.into())
 }
 
-fn relocate<'a>(
+fn resolve_paths<'a>(
     paths: impl IntoIterator<Item = &'a mut PathBuf>,
-    locate: Locate<'_>,
+    resolve_path: PathResolver<'_>,
 ) -> Result<(), CheckError> {
     for path in paths {
-        *path = locate(path).map_err(CheckError::Inaccessible)?;
+        *path = resolve_path(path).map_err(CheckError::Inaccessible)?;
     }
     Ok(())
 }
 
-/// Returns `files` with the caller's paths, and with the certificate of auto TLS if that is enabled.
-fn locate_tls(
+/// Returns `files` with resolved paths, using the self-signed certificate if auto TLS is enabled.
+fn resolve_tls_paths(
     config: &Config,
     mut files: TlsFiles,
     side: &str,
-    locate: Locate<'_>,
+    resolve_path: PathResolver<'_>,
 ) -> Result<TlsFiles, CheckError> {
     if files.auto {
         let (cert, key) = auto_tls_paths(&auto_tls_dir(config, side));
         files.cert = Some(cert);
         files.key = Some(key);
     }
+
     let TlsFiles { cert, key, trusted_ca, crl, client_cert, client_key, .. } = &mut files;
-    relocate([cert, key, trusted_ca, crl, client_cert, client_key].into_iter().flatten(), locate)?;
+    resolve_paths(
+        [cert, key, trusted_ca, crl, client_cert, client_key].into_iter().flatten(),
+        resolve_path,
+    )?;
     Ok(files)
 }
 
-fn check_client_tls(config: &Config, locate: Locate<'_>) -> Result<(), CheckError> {
+fn check_client_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
     let urls =
         [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
     if urls.into_iter().flatten().any(Url::is_tls) {
-        let files = locate_tls(config, config.client_tls.clone(), "client", locate)?;
-        tls_settings(config, &files, "", &Arc::default())
-            .map(ServerTls::load)
-            .transpose()
-            .map_err(invalid)?;
+        let files = resolve_tls_paths(config, config.client_tls.clone(), "client", resolve_path)?;
+        if let Some(settings) = tls_settings(config, &files, "", &Arc::default()) {
+            ServerTls::load(settings).map_err(invalid_config)?;
+        }
     }
     Ok(())
 }
 
-fn check_peer_tls(config: &Config, locate: Locate<'_>) -> Result<(), CheckError> {
-    let peer_tls = locate_tls(config, config.peer_tls.clone(), "peer", locate)?;
+fn check_peer_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+    let peer_tls = resolve_tls_paths(config, config.peer_tls.clone(), "peer", resolve_path)?;
     let config = Config { peer_tls, ..config.clone() };
-    if config.listen_peer_urls.iter().any(Url::is_tls) {
-        let settings = tls_settings(&config, &config.peer_tls, "peer-", &Arc::default());
-        settings.map(ServerTls::load).transpose().map_err(invalid)?;
+    if config.listen_peer_urls.iter().any(Url::is_tls)
+        && let Some(settings) = tls_settings(&config, &config.peer_tls, "peer-", &Arc::default())
+    {
+        ServerTls::load(settings).map_err(invalid_config)?;
     }
-    dialing_tls(&config, &Arc::default()).map(drop).map_err(invalid)
+
+    dialing_tls(&config, &Arc::default()).map(drop).map_err(invalid_config)
 }
 
-fn check_tokens(config: &Config, locate: Locate<'_>) -> Result<(), CheckError> {
-    let with_detail = |error: TokenOptionError| match error.detail() {
-        Some(detail) => invalid(anyhow!("{error}: {detail}")),
-        None => invalid(error),
+fn check_tokens(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+    let to_check_error = |error: TokenOptionError| match error.detail() {
+        Some(detail) => invalid_config(anyhow!("{error}: {detail}")),
+        None => invalid_config(error),
     };
-    if let (TokenKind::Jwt(mut options), _) = token_kind(config).map_err(with_detail)? {
-        relocate(options.paths_mut(), locate)?;
-        Jwt::load(options).map_err(with_detail)?;
+
+    if let (TokenKind::Jwt(mut options), _) =
+        parse_auth_token_flag(config).map_err(to_check_error)?
+    {
+        resolve_paths(options.paths_mut(), resolve_path)?;
+        Jwt::load(options).map_err(to_check_error)?;
     }
     Ok(())
 }
 
-fn check_audit_policy(config: &Config, locate: Locate<'_>) -> Result<(), CheckError> {
+fn check_audit_policy(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
     if let Some(path) = config.audit.as_ref().and_then(|audit| audit.policy.as_ref()) {
-        audit_policy(&locate(path).map_err(CheckError::Inaccessible)?).map_err(invalid)?;
+        let path = resolve_path(path).map_err(CheckError::Inaccessible)?;
+        load_audit_policy(&path).map_err(invalid_config)?;
     }
     Ok(())
 }
 
-/// Checks only the URL, because a member starts even if the store or the keys are missing.
+/// Checks only the URL, because a member starts even if the store or encryption keys are missing.
 fn check_archive_url(config: &Config) -> Result<(), CheckError> {
     if let Some(archive) = &config.archive {
         mainstay_archive_store::open(&archive.url, None, Arc::new(Keys::new(None)), None)
-            .map_err(invalid)?;
+            .map_err(invalid_config)?;
     }
     Ok(())
 }

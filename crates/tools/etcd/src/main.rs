@@ -1,4 +1,9 @@
-//! `etcd`: reads the configuration, starts the log, and runs one member, a gateway or a gRPC proxy.
+//! The `etcd` binary: loads the configuration, initializes logging, and runs a member, a gateway
+//! or a gRPC proxy.
+//!
+//! This crate connects the server crates to the operating system and to each other. It must not
+//! contain consensus, storage or request logic, because the simulator does not run it. Start
+//! reading at [`run::run`], which shows the order of startup and shutdown.
 
 mod archive;
 mod audit;
@@ -33,44 +38,46 @@ fn main() -> ExitCode {
     mainstay_env_os::exit_on_panic();
     disable_huge_pages();
     mainstay_env_os::prepare_process();
+
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
-    if args.first().is_some_and(|first| first == "gateway" || first == "grpc-proxy") {
-        return run_command(&args);
+    if args.first().is_some_and(|arg| arg == "gateway" || arg == "grpc-proxy") {
+        return run_subcommand(&args);
     }
+
     let args: Vec<String> = args.iter().map(|arg| to_text(arg)).collect();
     let env: Vec<(String, String)> =
         std::env::vars_os().map(|(name, value)| (to_text(&name), to_text(&value))).collect();
-    let loaded = load(&Input {
+    let load_result = load(&Input {
         args: &args,
         env: &env,
         read_file: &|path| std::fs::read_to_string(to_path(path)),
         default_host: &default_host,
     });
-    match loaded {
-        Loaded::Print { code, stdout, stderr } => print_texts(code, &stdout, &stderr),
-        Loaded::Refused { invalid, notices } => {
-            // The log's settings are unknown without a valid configuration, so log JSON to standard
-            // error.
-            if let Err(e) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
-                return print_texts(1, "", &format!("etcd: {e}\n"));
+
+    match load_result {
+        Loaded::Print { code, stdout, stderr } => print_output(code, &stdout, &stderr),
+        Loaded::Refused { invalid: error, notices } => {
+            // Without a valid configuration there are no log settings, so log JSON to stderr.
+            if let Err(error) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
+                return print_output(1, "", &format!("etcd: {error}\n"));
             }
-            startup_log::notices(&notices);
-            startup_log::running(&args);
-            tracing::warn!(error = %invalid, "failed to verify flags");
+            startup_log::log_notices(&notices);
+            startup_log::log_arguments(&args);
+            tracing::warn!(error = %error, "failed to verify flags");
             ExitCode::FAILURE
         }
-        Loaded::Run { config, notices } => start(*config, &args, &notices),
+        Loaded::Run { config, notices } => run_member(*config, &args, &notices),
     }
 }
 
 /// Runs a gateway or a gRPC proxy.
-fn run_command(args: &[OsString]) -> ExitCode {
-    match args::parse(args) {
-        Ok(Etcd::Gateway(GatewayCommand::Start(line))) => gateway::run(&line, args),
-        Ok(Etcd::GrpcProxy(GrpcProxyCommand::Start(line))) => grpc_proxy::run(&line, args),
-        Err(NoCommand::Help(help)) => print_texts(0, &help, ""),
+fn run_subcommand(raw_args: &[OsString]) -> ExitCode {
+    match args::parse(raw_args) {
+        Ok(Etcd::Gateway(GatewayCommand::Start(args))) => gateway::run(&args, raw_args),
+        Ok(Etcd::GrpcProxy(GrpcProxyCommand::Start(args))) => grpc_proxy::run(&args, raw_args),
+        Err(NoCommand::Help(help)) => print_output(0, &help, ""),
         Err(NoCommand::Usage(error)) => {
-            print_texts(1, "", &format!("Error: {error}\n{}", error.usage))
+            print_output(1, "", &format!("Error: {error}\n{}", error.usage))
         }
     }
 }
@@ -83,40 +90,47 @@ fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Starts the log and the member.
-fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice]) -> ExitCode {
-    // Without the thread that returns free memory, some requests wait for the allocator to do so.
+/// Initializes logging, and runs the member until it stops.
+fn run_member(
+    mut config: Config,
+    args: &[String],
+    notices: &[mainstay_config::Notice],
+) -> ExitCode {
+    // The thread is optional: without it, some requests wait while the allocator releases memory.
     let _ = mainstay_allocator::start_purge_thread();
-    let greets = config.all_defaults && io::stderr().is_terminal();
-    if greets {
+
+    let should_greet = config.all_defaults && io::stderr().is_terminal();
+    if should_greet {
         config.log.format = LogFormat::Console;
         config.log.level = "error".to_owned();
     }
-    if let Err(e) = mainstay_logging::init(&startup_log::log_settings(&config.log)) {
-        return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
+    if let Err(error) = mainstay_logging::init(&startup_log::log_settings(&config.log)) {
+        return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
     #[cfg(feature = "failpoints")]
-    if let Err(e) = failpoints::start() {
-        return print_texts(1, "", &format!("etcd: failure points: {e}\n"));
+    if let Err(error) = failpoints::start() {
+        return print_output(1, "", &format!("etcd: failure points: {error}\n"));
     }
-    startup_log::started(&config, args, notices);
+
+    startup_log::log_startup(&config, args, notices);
     config.system.limits.apply();
-    let greet = |config: &Config, is_new: bool| {
-        if greets {
-            print_texts(0, "", &greeting(config, is_new));
+
+    let print_greeting = |config: &Config, is_new: bool| {
+        if should_greet {
+            print_output(0, "", &greeting(config, is_new));
         }
     };
-    match run::run(&config, greet) {
+    match run::run(&config, print_greeting) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            tracing::error!(error = %e, "failed to start etcd");
-            ExitCode::from(run::exit_code(&e))
+        Err(error) => {
+            tracing::error!(error = %error, "failed to start etcd");
+            ExitCode::from(run::exit_code(&error))
         }
     }
 }
 
-/// Prints both texts and returns the exit code. A closed stream is ignored.
-fn print_texts(code: u8, stdout: &str, stderr: &str) -> ExitCode {
+/// Writes to stdout and stderr, ignoring closed streams, and returns `code` as an exit code.
+fn print_output(code: u8, stdout: &str, stderr: &str) -> ExitCode {
     let _ = io::stderr().write_all(stderr.as_bytes());
     let _ = io::stdout().write_all(stdout.as_bytes());
     ExitCode::from(code)

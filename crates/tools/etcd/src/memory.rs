@@ -1,4 +1,4 @@
-//! Finds the memory limit of the process, and counts the key index in its budget.
+//! Determines the process's memory limit, and charges the key index to the memory budget.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -7,64 +7,72 @@ use mainstay_limits::Limit;
 use mainstay_limits::memory::{Account, Budget, Client};
 use mainstay_member_runtime::Handle;
 
-/// Interval at which the memory of the key index is counted.
-const INDEX_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the memory usage of the key index is updated.
+const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Units of `GOMEMLIMIT` (Go, package `runtime`), with their powers of two.
-const UNITS: [(&str, u32); 6] =
+/// The unit suffixes of `GOMEMLIMIT` (see Go's `runtime` package), with their powers of two.
+const GOMEMLIMIT_UNITS: [(&str, u32); 6] =
     [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0), ("", 0)];
 
-/// The budget of this process, once `--limits` is applied. `GOMEMLIMIT` counts too, because
-/// manifests of etcd set it.
+/// The memory budget of this process. It must not be accessed before `--limits` is applied.
+/// `GOMEMLIMIT` is honored as well, because existing etcd manifests set it.
 pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
     if Limit::Memory.get() == 0 {
-        let wished = std::env::var("GOMEMLIMIT").ok().and_then(|text| wished_limit(&text));
-        let found = mainstay_env_os::memory_limit().into_iter().chain(wished).min();
-        Limit::Memory.set(found.unwrap_or(Budget::default().limit() as u64));
+        let go_limit =
+            std::env::var("GOMEMLIMIT").ok().and_then(|value| limit_from_gomemlimit(&value));
+        let lowest_limit = mainstay_env_os::memory_limit().into_iter().chain(go_limit).min();
+        Limit::Memory.set(lowest_limit.unwrap_or(Budget::default().limit() as u64));
     }
+
     tracing::info!("memory-limit-bytes" = Limit::Memory.get(), "set the memory budget");
     mainstay_allocator::fit_to_limit(Limit::Memory.get());
     Arc::new(Budget::new(Limit::Memory.size()))
 });
 
-/// Keeps the key index, the leases and the users counted in the budget, and warns while
-/// they grow beyond half of it. Never returns.
-pub(crate) async fn count_index(member: Handle) {
-    let mut counted = Client::new(&BUDGET, "").count(Account::Index, 0);
-    let mut changes = 0;
+/// Charges the key index, leases and auth data to the budget, and warns as they grow beyond half
+/// of it. Never returns.
+pub(crate) async fn track_index_memory(member: Handle) {
+    let mut reservation = Client::new(&BUDGET, "").count(Account::Index, 0);
+    let mut measured_rows = 0;
     let mut index_bytes = 0;
-    let mut warns_at = BUDGET.shared() / 2;
+    let mut warning_threshold = BUDGET.shared() / 2;
+
     loop {
         let index = member.view().key_index().clone();
-        if index.changes().abs_diff(changes) > changes / 64 {
-            (changes, index_bytes) = (index.changes(), index.memory_bytes());
+        // Measure again only when the number of rows has changed by more than 1/64.
+        if index.changes().abs_diff(measured_rows) > measured_rows / 64 {
+            measured_rows = index.changes();
+            index_bytes = index.memory_bytes();
         }
         drop(index);
-        let bytes = index_bytes + member.lease_table().memory_bytes() + member.auth().bytes();
-        counted.resize(bytes);
-        if bytes > warns_at {
-            warns_at = bytes + BUDGET.shared() / 8;
+
+        let total_bytes = index_bytes + member.lease_table().memory_bytes() + member.auth().bytes();
+        reservation.resize(total_bytes);
+        if total_bytes > warning_threshold {
+            warning_threshold = total_bytes + BUDGET.shared() / 8;
             tracing::warn!(
-                "index-bytes" = bytes,
+                "index-bytes" = total_bytes,
                 "budget-bytes" = BUDGET.shared(),
                 "the key index and the leases use more than half of the memory budget; compact, \
                  delete keys, or raise the memory limit"
             );
         }
-        tokio::time::sleep(INDEX_INTERVAL).await;
+
+        tokio::time::sleep(INDEX_POLL_INTERVAL).await;
     }
 }
 
-/// Returns the limit for a value of `GOMEMLIMIT`. etcd serves under any value, and only collects
-/// garbage more often, so a small one must not make this member refuse ordinary calls.
-fn wished_limit(text: &str) -> Option<u64> {
-    parse_go_limit(text).map(|bytes| bytes.max(128 << 20))
+/// Converts a `GOMEMLIMIT` value to a limit of at least 128 MiB. A small value only makes upstream
+/// collect garbage more often, so it must not cause this member to reject ordinary calls.
+fn limit_from_gomemlimit(value: &str) -> Option<u64> {
+    parse_gomemlimit(value).map(|bytes| bytes.max(128 << 20))
 }
 
-/// Returns the bytes of a value of `GOMEMLIMIT`, or `None` for `off` and anything malformed.
-fn parse_go_limit(text: &str) -> Option<u64> {
-    let (number, shift) =
-        UNITS.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)))?;
+/// Parses a `GOMEMLIMIT` value into bytes. Returns `None` for `off` and for malformed values.
+fn parse_gomemlimit(value: &str) -> Option<u64> {
+    let (number, shift) = GOMEMLIMIT_UNITS
+        .iter()
+        .find_map(|(unit, shift)| Some((value.strip_suffix(unit)?, shift)))?;
     number.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
@@ -73,9 +81,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_of_go_has_binary_units() {
-        let parsed = ["512MiB", "2GiB", "7B", "1000", "off", "1MB", ""].map(parse_go_limit);
-        assert_eq!(parsed, [Some(512 << 20), Some(2 << 30), Some(7), Some(1000), None, None, None]);
-        assert_eq!(["0", "1GiB"].map(wished_limit), [Some(128 << 20), Some(1 << 30)]);
+    fn parse_gomemlimit_accepts_only_binary_units() {
+        let limits = ["512MiB", "2GiB", "7B", "1000", "off", "1MB", ""].map(parse_gomemlimit);
+        assert_eq!(limits, [Some(512 << 20), Some(2 << 30), Some(7), Some(1000), None, None, None]);
+    }
+
+    #[test]
+    fn limit_from_gomemlimit_is_at_least_128_mib() {
+        assert_eq!(["0", "1GiB"].map(limit_from_gomemlimit), [Some(128 << 20), Some(1 << 30)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Translates the configuration into the options of the driver, the servers and the transport.
+//! Translates the configuration into options for the runtime, the servers and the peer transport.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,29 +16,31 @@ use mainstay_tls::Expiry;
 
 use crate::memory::BUDGET;
 
-/// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be
-/// starting, too.
+/// How long a member with a damaged database or WAL tries to repair it from its peers, which may
+/// still be starting up themselves.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which a peer connection without a request is closed. Peers have few connections.
+/// How long a peer connection may stay open without a request. Peers open only a few connections.
 const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
+pub(crate) fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().to_owned()).collect()
 }
 
-/// Returns the members in `--initial-cluster`. Their ids have no meaning here.
+/// Returns the other members in `--initial-cluster`. Their IDs must not be relied on.
 fn other_initial_members(config: &Config) -> Vec<Member> {
-    let list = MemberList::parse(&config.initial_cluster);
-    let all = list.and_then(|list| list.initial_members(&config.initial_cluster_token));
-    all.unwrap_or_default().into_iter().filter(|member| member.name != config.name).collect()
+    let members = MemberList::parse(&config.initial_cluster)
+        .and_then(|list| list.initial_members(&config.initial_cluster_token))
+        .unwrap_or_default();
+    members.into_iter().filter(|member| member.name != config.name).collect()
 }
 
-fn count(number: u64) -> usize {
+fn saturating_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-pub(crate) fn options(config: &Config, events: Events) -> Options {
-    let peer_urls = texts(&config.initial_advertise_peer_urls);
+#[expect(clippy::too_many_lines, reason = "a flat mapping from flags to options")]
+pub(crate) fn runtime_options(config: &Config, events: Events) -> Options {
+    let peer_urls = url_strings(&config.initial_advertise_peer_urls);
     Options {
         events,
         name: config.name.clone(),
@@ -47,43 +49,44 @@ pub(crate) fn options(config: &Config, events: Events) -> Options {
         bootstrap: Bootstrap::single(&config.name, peer_urls, &config.initial_cluster_token),
         force_new_cluster: config.force_new_cluster,
         hold_cluster_version: config.hold_cluster_version,
-        learners_max: count(config.max_learners),
+        learners_max: saturating_usize(config.max_learners),
         initial_election_tick_advance: config.initial_election_tick_advance,
-        client_urls: texts(&config.advertise_client_urls),
+        client_urls: url_strings(&config.advertise_client_urls),
         initial_cluster_version: config.initial_cluster_version,
         tick: config.heartbeat_interval,
         election_timeout: config.election_timeout,
         pre_vote: config.pre_vote,
         snapshot_count: config.snapshot_count,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
-        max_snapshots: count(config.max_snapshots),
-        max_wals: count(config.max_wals),
+        max_snapshots: saturating_usize(config.max_snapshots),
+        max_wals: saturating_usize(config.max_wals),
         quota_bytes: config
             .backend
             .quota_bytes
             .map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         backend_batch_interval: config.backend.batch_interval,
         backend_batch_interval_max: config.backend.batch_interval_max,
-        backend_batch_ops: count(config.backend.batch_limit),
-        max_txn_ops: count(config.max_txn_ops),
+        backend_batch_ops: saturating_usize(config.backend.batch_limit),
+        max_txn_ops: saturating_usize(config.max_txn_ops),
         max_request_bytes: config.max_request_bytes,
-        compaction_batch: count(config.compaction.batch_limit),
+        compaction_batch: saturating_usize(config.compaction.batch_limit),
         compaction_pause: config.compaction.sleep_interval,
         auto_compaction: match config.compaction.auto {
             AutoCompaction::Off => None,
-            AutoCompaction::Periodic(age) => {
-                Some(mainstay_member_runtime::AutoCompaction::Periodic(age))
+            AutoCompaction::Periodic(retention) => {
+                Some(mainstay_member_runtime::AutoCompaction::Periodic(retention))
             }
-            AutoCompaction::Revision(keep) => {
-                Some(mainstay_member_runtime::AutoCompaction::Revision(keep))
+            AutoCompaction::Revision(revisions) => {
+                Some(mainstay_member_runtime::AutoCompaction::Revision(revisions))
             }
         },
-        corrupt_check_every: Some(config.corrupt_check_time).filter(|every| !every.is_zero()),
+        corrupt_check_every: Some(config.corrupt_check_time).filter(|interval| !interval.is_zero()),
         compact_hash_check_every: config
             .gates
             .on(Gate::CompactHashCheck)
             .then_some(config.compact_hash_check_time),
-        downgrade_check_every: Some(config.downgrade_check_time).filter(|every| !every.is_zero()),
+        downgrade_check_every: Some(config.downgrade_check_time)
+            .filter(|interval| !interval.is_zero()),
         lease_checkpoint_every: config
             .gates
             .on(Gate::LeaseCheckpoint)
@@ -102,7 +105,7 @@ pub(crate) fn options(config: &Config, events: Events) -> Options {
         archive: config
             .archive
             .as_ref()
-            .map(|it| Arc::new(mainstay_member_runtime::ArchiveLink::new(it.log_bytes))),
+            .map(|archive| Arc::new(mainstay_member_runtime::ArchiveLink::new(archive.log_bytes))),
         repair_timeout: REPAIR_TIMEOUT,
         round_interval_max: config.max_round_interval,
         scrub_period: config.scrub.period,
@@ -115,11 +118,11 @@ pub(crate) fn options(config: &Config, events: Events) -> Options {
 
 pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
     let mainstay_config::KeepaliveConfig { interval, timeout, min_time } = config.keepalive;
-    let interval = Some(interval).filter(|time| !time.is_zero());
+    let interval = Some(interval).filter(|interval| !interval.is_zero());
     ServerConfig {
-        client_urls: texts(&config.listen_client_urls),
-        client_http_urls: texts(&config.listen_client_http_urls),
-        metrics_urls: texts(&config.listen_metrics_urls),
+        client_urls: url_strings(&config.listen_client_urls),
+        client_http_urls: url_strings(&config.listen_client_http_urls),
+        metrics_urls: url_strings(&config.listen_metrics_urls),
         client_tls: tls_settings(config, &config.client_tls, "", expiry),
         expiry: Arc::clone(expiry),
         max_concurrent_streams: config.max_concurrent_streams,
@@ -138,52 +141,59 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
 
 fn features(config: &Config) -> Vec<Feature> {
     let gates = config.gates.states();
-    gates.map(|(name, stage, on)| Feature { name, stage, on }).collect()
+    gates.map(|(name, stage, is_enabled)| Feature { name, stage, on: is_enabled }).collect()
 }
 
-/// Configuration of the listeners for peers. Peers have a server of their own, because they connect
-/// long before clients are served.
+/// Returns the configuration of the peer listeners. They use a separate server, because peers
+/// connect long before clients are served.
 pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
     ServerConfig {
-        peer_urls: texts(&config.listen_peer_urls),
+        peer_urls: url_strings(&config.listen_peer_urls),
         peer_tls: tls_settings(config, &config.peer_tls, "peer-", expiry),
         peer_write_timeout: config.peer_write_timeout,
         reuse_port: config.system.reuse_port,
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
-        // Other members must not wait for the memory of clients.
+        // A separate budget ensures that peers never wait for memory that clients hold.
         budget: Arc::new(mainstay_limits::memory::Budget::new(BUDGET.limit())),
         ..ServerConfig::default()
     }
 }
 
 pub(crate) fn peer_options(config: &Config, events: Events) -> mainstay_peer::Options {
-    let queries = mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
+    let query_connections =
+        mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
+    let local_addr =
+        if config.gates.on(Gate::SetMemberLocalAddr) { select_local_addr(config) } else { None };
+
     mainstay_peer::Options {
         events,
-        query_connections: queries as usize,
+        query_connections: query_connections as usize,
         budget: Arc::clone(&BUDGET),
-        peer_urls: texts(&config.initial_advertise_peer_urls),
-        // As in etcd: 1 s for the queue, and an election timeout.
+        peer_urls: url_strings(&config.initial_advertise_peer_urls),
+        // As in upstream etcd: one second for queuing, plus one election timeout.
         dial_timeout: Duration::from_secs(1) + config.election_timeout,
         read_timeout: config.peer_read_timeout,
         write_timeout: config.peer_write_timeout,
-        local_addr: config.gates.on(Gate::SetMemberLocalAddr).then(|| local_addr(config)).flatten(),
+        local_addr,
     }
 }
 
-/// Returns the first advertised peer address that is not a loopback address.
-fn local_addr(config: &Config) -> Option<IpAddr> {
+/// Logs and returns the first advertised peer IP that is neither loopback nor unspecified.
+fn select_local_addr(config: &Config) -> Option<IpAddr> {
     let urls = &config.initial_advertise_peer_urls;
-    let addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
-    let found = addresses.into_iter().find(|one| !one.is_loopback() && !one.is_unspecified());
-    let shown = json_strings(texts(urls));
-    match found {
+    let local_addr = urls
+        .iter()
+        .filter_map(|url| url.host().parse::<IpAddr>().ok())
+        .find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+
+    let urls_json = json_strings(url_strings(urls));
+    match local_addr {
         Some(address) => tracing::info!("LocalAddr" = %address, "setting member local address"),
         None => tracing::warn!(
-            "advertise-peer-urls.json" = %shown,
+            "advertise-peer-urls.json" = %urls_json,
             "unable to set a member local address due to lack of suitable local addresses"
         ),
     }
-    found
+    local_addr
 }

@@ -1,5 +1,5 @@
-//! Checks before the member boots: limits of the machine, the data directory, and whether this
-//! start may create a member.
+//! Checks that run before the member boots: the process's resource limits, the data directory,
+//! and whether a new member may be created.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,103 +18,110 @@ use tracing::{info, warn};
 
 use crate::descriptors;
 
-/// Checks the process's limits, and pins its memory if `--memory-mlock` is set.
+/// Checks and monitors the open file limit, and locks memory if `--memory-mlock` is set.
 ///
 /// # Errors
 ///
-/// A limit is too low to run a member, or the memory cannot be pinned.
-pub(crate) fn machine(config: &Config) -> anyhow::Result<()> {
+/// Fails if the limit is too low to run a member, or memory cannot be locked.
+pub(crate) fn prepare_process_resources(config: &Config) -> anyhow::Result<()> {
     descriptors::check_limit()?;
-    descriptors::monitor()?;
-    if config.system.memory_mlock { pin_memory() } else { Ok(()) }
+    descriptors::start_monitor()?;
+    if config.system.memory_mlock { lock_memory() } else { Ok(()) }
 }
 
-/// Pins the member's memory (`--memory-mlock`), so that no page is ever swapped out.
+/// Locks the process's memory (`--memory-mlock`), so that no page is ever swapped out.
 ///
 /// # Errors
 ///
-/// The system refuses, or the process has a limit of locked memory. Past such a limit the system
-/// would refuse the member any more memory.
-pub(crate) fn pin_memory() -> anyhow::Result<()> {
+/// Fails if `mlockall` fails or the amount of locked memory is limited, because every allocation
+/// would fail once the member reached that limit.
+pub(crate) fn lock_memory() -> anyhow::Result<()> {
     use rustix::mm::MlockAllFlags;
+
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-    if limit.is_some() && !may_pin_memory() {
+    if limit.is_some() && !has_ipc_lock_capability() {
         bail!(
             "--memory-mlock needs an unlimited RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK= \
                     of systemd) or the capability IPC_LOCK"
         );
     }
-    // `ONFAULT` pins pages on first use, because the allocator reserves more than it needs.
-    let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    rustix::mm::mlockall(all).map_err(|e| anyhow!("--memory-mlock: {e}"))
+
+    // `ONFAULT` locks pages on first use, because the allocator reserves more than it needs.
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    rustix::mm::mlockall(flags).map_err(|error| anyhow!("--memory-mlock: {error}"))
 }
 
-/// Returns whether the process has the capability `CAP_IPC_LOCK`, which lifts the limit.
-fn may_pin_memory() -> bool {
+/// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
+fn has_ipc_lock_capability() -> bool {
     const IPC_LOCK: u64 = 1 << 14;
+
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let bits = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    bits.is_some_and(|bits| bits & IPC_LOCK != 0)
+    let mask_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities = mask_hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    capabilities.is_some_and(|mask| mask & IPC_LOCK != 0)
 }
 
-/// Logs the kind of the data directory, and warns in etcd's words about files that do not belong
-/// there.
+/// Logs the type of the data directory and warns about unexpected files, as upstream does.
 ///
 /// # Errors
 ///
-/// The directory cannot be listed, or belongs to a v2 proxy.
-pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
-    let shown = dir.display();
-    let listed = match std::fs::read_dir(dir) {
-        Ok(listed) => listed,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+/// Fails if the directory cannot be listed or belongs to a v2 proxy.
+pub(crate) fn check_data_dir(dir: &Path) -> anyhow::Result<()> {
+    let display_path = dir.display();
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return log_data_dir(dir, "empty");
         }
-        Err(e) => return Err(anyhow!("failed to list data directory {shown}: {e}")),
+        Err(error) => return Err(anyhow!("failed to list data directory {display_path}: {error}")),
     };
-    let mut member = false;
-    let mut proxy = false;
-    for entry in listed {
+
+    let mut has_member_dir = false;
+    let mut has_proxy_dir = false;
+    for entry in entries {
         let name = entry?.file_name();
         match name.to_str() {
-            Some(DataDir::MEMBER) => member = true,
-            Some(DataDir::PROXY) => proxy = true,
+            Some(DataDir::MEMBER) => has_member_dir = true,
+            Some(DataDir::PROXY) => has_proxy_dir = true,
             Some(mainstay_cli::standby::DIRECTORY) => {}
             _ => warn!(
                 filename = %name.to_string_lossy(),
-                "data-dir" = %shown,
+                "data-dir" = %display_path,
                 "found invalid file under data directory"
             ),
         }
     }
-    match (member, proxy) {
+
+    match (has_member_dir, has_proxy_dir) {
         (true, true) => Err(anyhow!("invalid datadir; both member and proxy directories exist")),
         (false, true) => Err(anyhow!(
-            "v2 http proxy has already been deprecated in 3.6: {shown} is a proxy's data directory"
+            "v2 http proxy has already been deprecated in 3.6: {display_path} is a proxy's data \
+             directory"
         )),
         (true, false) => log_data_dir(dir, "member"),
         (false, false) => log_data_dir(dir, "empty"),
     }
 }
 
-/// Warns when other users may read or change the member's stored files, for instance a copied file
-/// or a mounted directory.
+/// Warns if other users can access the member's files, as can happen after copying a file or
+/// mounting a directory.
 ///
-/// The member starts all the same, as in etcd, because a parent directory often keeps other users
-/// out. The data directory itself is checked where it is opened.
+/// As in upstream etcd, the member starts anyway, because a parent directory often blocks
+/// access. The data directory itself is checked when it is opened.
 pub(crate) fn check_permissions(options: &Options) {
     let mut dirs = vec![options.member_dir()];
     dirs.extend(options.wal_dir.clone().filter(|dir| !dir.starts_with(options.member_dir())));
-    let mut open = AccessibleFiles::default();
+
+    let mut exposed_files = ExposedFiles::default();
     for root in dirs {
-        open.scan(&root, DIRECTORY_DEPTH_MAX);
+        exposed_files.scan(&root, DIRECTORY_DEPTH_MAX);
     }
-    let Some((path, mode)) = open.first else { return };
+
+    let Some((path, mode)) = exposed_files.first else { return };
     warn!(
         path = %path.display(),
         mode = %format!("{mode:o}"),
-        count = open.count,
+        count = exposed_files.count,
         "stored data is readable by other users; the recommended permissions are 0700 for \
          directories and 0600 for files"
     );
@@ -123,72 +130,75 @@ pub(crate) fn check_permissions(options: &Options) {
 /// Depth of the deepest directory that a member creates, `member/mainstay/...`.
 const DIRECTORY_DEPTH_MAX: usize = 4;
 
-/// Files and directories that users other than their owner may access: the first one with its mode,
-/// and their number.
+/// The files and directories that are accessible to users other than their owner.
 #[derive(Default)]
-struct AccessibleFiles {
+struct ExposedFiles {
+    /// The path and mode of the first one found.
     first: Option<(PathBuf, u32)>,
     count: usize,
 }
 
-impl AccessibleFiles {
-    fn scan(&mut self, path: &Path, deeper: usize) {
-        // A missing or unreadable file is reported where it is opened.
-        let Ok(found) = fs::metadata(path) else { return };
-        let mode = found.mode() & 0o777;
+impl ExposedFiles {
+    fn scan(&mut self, path: &Path, remaining_depth: usize) {
+        // A missing or unreadable file is reported later, when it is opened.
+        let Ok(metadata) = fs::metadata(path) else { return };
+        let mode = metadata.mode() & 0o777;
         if mode & 0o077 != 0 {
             self.count += 1;
             self.first.get_or_insert_with(|| (path.to_owned(), mode));
         }
-        if !found.is_dir() || deeper == 0 {
+
+        if !metadata.is_dir() || remaining_depth == 0 {
             return;
         }
         let Ok(entries) = fs::read_dir(path) else { return };
         for entry in entries.flatten() {
-            self.scan(&entry.path(), deeper - 1);
+            self.scan(&entry.path(), remaining_depth - 1);
         }
     }
 }
 
-fn log_data_dir(dir: &Path, kind: &str) -> anyhow::Result<()> {
-    let message = match kind {
+fn log_data_dir(dir: &Path, dir_type: &str) -> anyhow::Result<()> {
+    let message = match dir_type {
         "member" => "server has already been initialized",
         _ => "Initialize and start etcd server",
     };
-    info!("data-dir" = %dir.display(), "dir-type" = kind, "{message}");
+    info!("data-dir" = %dir.display(), "dir-type" = dir_type, "{message}");
     Ok(())
 }
 
-/// Lock of the directory `member/snap`, which lasts while the db and the log's segments are
-/// replaced.
+/// A lock on the `member/snap` directory. Unlike a file lock, it stays in effect while the
+/// database or the WAL segments are replaced.
 pub(crate) struct DataDirLock {
     path: PathBuf,
     directory: Option<Box<dyn File>>,
 }
 
 impl DataDirLock {
-    /// Refuses a data directory that another process uses, and locks an existing one.
+    /// Checks that no other process uses the data directory, and locks it if it exists.
     ///
-    /// A boot removes temporary files and repairs damage before it has locked the log and the db.
-    /// Beside a running member, the boot would remove the snapshot that this member is writing.
+    /// Booting removes temporary files and repairs damage before it locks the WAL and database.
+    /// Without this lock, it could delete a snapshot that a running member is still writing.
     ///
     /// # Errors
     ///
-    /// Another process holds a lock.
+    /// Returns `Locked` if another process has locked the directory, the WAL or the database.
     pub(crate) fn acquire(options: &Options) -> Result<DataDirLock, WalError> {
         let directory = try_lock(options.snap_path(), LockKind::Flock)?;
-        // Upstream etcd and etcdutl lock only files. The boot takes these locks again, and keeps
-        // them.
-        let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
-        if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
-            try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;
+
+        // Upstream etcd and etcdutl lock only files, so probe those locks too. The runtime
+        // acquires them again when it boots, and then holds them.
+        let file_names = OsDisk.list(&options.wal_path()).unwrap_or_default();
+        if let Some(newest_segment) = file_names.iter().rfind(|name| name.ends_with(".wal")) {
+            try_lock(options.wal_path().join(newest_segment), LockKind::OpenFileDescription)?;
         }
         try_lock(options.db_path(), LockKind::Flock)?;
+
         Ok(DataDirLock { path: options.snap_path(), directory })
     }
 
-    /// Locks the directory if the boot has just created it. The boot's own locks suffice if that
-    /// fails.
+    /// Locks the directory if it was only created during boot. If this fails, the runtime's file
+    /// locks are sufficient.
     pub(crate) fn lock_new_directory(&mut self) {
         if self.directory.is_none() {
             self.directory = try_lock(self.path.clone(), LockKind::Flock).ok().flatten();
@@ -196,8 +206,8 @@ impl DataDirLock {
     }
 }
 
-/// Locks a file or directory. Returns `None` if it cannot be opened or locked at all: the boot
-/// reports such files, and NFS locks no directories.
+/// Locks a file or directory. Returns `None` if it cannot be opened, which booting reports later,
+/// or if locking is not supported, as for directories on NFS.
 fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalError> {
     let mode = match kind {
         LockKind::Flock => OpenMode::Read,
@@ -211,12 +221,12 @@ fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalE
     }
 }
 
-/// Returns how a member without a log begins, or `None` when there is a log. An existing log
-/// decides the member's identity and its cluster, and flags that differ are ignored.
+/// Determines the initial cluster of a new member. Returns `None` if a WAL exists, because the WAL
+/// then defines the member's identity and cluster, and conflicting flags are ignored.
 ///
 /// # Errors
 ///
-/// The start would create a member, but the member has lost its log, or the cluster refuses it.
+/// Fails if the member has a database but has lost its WAL, or if the cluster rejects it.
 pub(crate) fn bootstrap(
     config: &Config,
     options: &Options,
@@ -230,8 +240,9 @@ pub(crate) fn bootstrap(
         }
         return Ok(None);
     }
-    // Check the local disk before asking other members: a member that has lost its log is never a
-    // new one.
+
+    // Check the local disk before contacting other members: a member that has lost its WAL must
+    // never be treated as new.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     mainstay_member_runtime::refuse_without_log(&disk, options)?;
     Ok(Some(mainstay_bootstrap::bootstrap(config)?))

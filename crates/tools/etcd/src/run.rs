@@ -16,119 +16,137 @@ use mainstay_tls::{ClientTls, Expiry};
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
-use crate::archive::Archiving;
-use crate::options::{options, peer_options, peer_server_config, server_config, texts};
+use crate::archive::ArchiveService;
+use crate::options::{
+    peer_options, peer_server_config, runtime_options, server_config, url_strings,
+};
+use crate::startup_log::urls_to_json;
 use crate::{audit, auto_tls, insight, preflight, tokens, traces};
 
-/// Timeout for requests in progress after a signal. Without large responses on their way, the
-/// whole shutdown is expected within 1.5 s.
+/// How long in-flight requests may take to finish after a signal. Unless large responses are
+/// still being sent, the whole shutdown should take less than 1.5 seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Time after which a shutdown ends the process, whatever it waits for. Large responses and the
-/// archive need less together, and a kubelet waits longer.
+/// The deadline after which a shutdown exits unconditionally. It leaves enough time for large
+/// responses and the archive, and is shorter than the kubelet's grace period.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time in which a removed member still sends its last messages (etcd: 1 s).
-const REMOVED_DELAY: Duration = Duration::from_secs(1);
+/// How long a removed member keeps running to send its last messages, as in upstream etcd.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Reason for the end of the member.
+/// The reason why the process is shutting down.
 enum StopCause {
     Signal(i32),
-    /// The member stopped by itself, for this reason.
+    /// The member stopped on its own.
     Member(StopReason),
 }
 
-/// Runs until a signal stops the member, then ends the process by that signal. Once the member
-/// serves, `greet` is called with whether this start created it.
+/// Runs the member until a stop signal arrives, and then exits with that signal. Once clients are
+/// being served, calls `greet` with the configuration and whether the member is new.
 ///
 /// # Errors
 ///
-/// The member cannot boot, a listener cannot be opened, or the member stopped by itself.
+/// Fails if the member cannot boot, a listener cannot be opened, or the member stops on its own
+/// for any reason other than its removal from the cluster.
+#[expect(clippy::too_many_lines, reason = "keeps the order of startup and shutdown in one place")]
 pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow::Result<()> {
     let insight = insight::new(config);
-    let mut options = options(config, insight.events.clone());
-    preflight::machine(config)?;
-    preflight::data_dir(&config.data_dir)?;
+    let mut options = runtime_options(config, insight.events.clone());
+    preflight::prepare_process_resources(config)?;
+    preflight::check_data_dir(&config.data_dir)?;
     preflight::check_permissions(&options);
+
     let mut config = config.clone();
-    auto_tls::certificates(&mut config)?;
+    auto_tls::ensure_certificates(&mut config)?;
     let config = &config;
-    let login = tokens::login(config)?;
-    options.simple_token_ttl = login.simple_ttl;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let _runtime_guard = runtime.enter();
+    let login_setup = tokens::set_up_login(config)?;
+    options.simple_token_ttl = login_setup.simple_ttl;
+
+    let tokio_runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let _tokio_guard = tokio_runtime.enter();
     let clock = Arc::new(OsClock::new());
-    let mut archive = open_archive(config, &options, clock.clone(), &runtime)?;
-    // Bind first: a start that fails because an address is in use must not create a member.
-    let expiry = Arc::new(Expiry::new(insight.events.clone()));
-    let sockets = BoundListeners::bind(ServerConfig {
+    let mut archive = open_archive(config, &options, clock.clone(), &tokio_runtime)?;
+
+    // Bind first, so that no member is created if an address is already in use.
+    let cert_expiry = Arc::new(Expiry::new(insight.events.clone()));
+    let client_listeners = BoundListeners::bind(ServerConfig {
         insight: insight.clone(),
-        ..server_config(config, &expiry)
+        ..server_config(config, &cert_expiry)
     })?;
-    let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
+    let peer_listeners = BoundListeners::bind(peer_server_config(config, &cert_expiry))?;
     let audit_log = audit::start(config.audit.as_ref())?;
-    let peer_tls = bootstrap(config, &mut options, &expiry)?;
+
+    let peer_tls = bootstrap_cluster(config, &mut options, &cert_expiry)?;
     let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
     let peer_options = peer_options(config, insight.events.clone());
     let transport = PeerTransport::start(peer_options, peer_tls)?;
-    let mut driver =
+    let mut member_runtime =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     data_dir_lock.lock_new_directory();
-    // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
+
+    // Until now, a signal kills the process immediately, so a long boot can be interrupted.
     let mut signals = StopSignals::listen()?;
-    let handle = driver.handle();
+    let handle = member_runtime.handle();
     transport.attach(Arc::new(handle.clone()));
-    runtime.spawn(crate::memory::count_index(handle.clone()));
+    tokio_runtime.spawn(crate::memory::track_index_memory(handle.clone()));
     traces::start(config, &insight)?;
-    let collector = insight::Collector::start(insight, handle.clone())?;
-    let member = local_member(config, &handle, login.login);
-    // Serve peers first: clients need a quorum.
-    let peers = Server::new(peer_sockets, member.clone()).with_audit(audit_log.clone());
-    let peer_urls = peers.peer_urls();
-    let peers =
-        peers.with_raft(transport.handler()).serve_on(|task| transport.spawn_local(task))?;
-    let (ready, accepts_clients) = watch::channel(false);
-    let server = Server::new(sockets, member)
+    let collector = insight::InsightCollector::start(insight, handle.clone())?;
+
+    let member = local_member(config, &handle, login_setup.login);
+    // Serve peers first, because serving clients requires a quorum.
+    let peer_server = Server::new(peer_listeners, member.clone()).with_audit(audit_log.clone());
+    let peer_urls = peer_server.peer_urls();
+    let peer_server =
+        peer_server.with_raft(transport.handler()).serve_on(|task| transport.spawn_local(task))?;
+
+    let (ready_tx, ready_rx) = watch::channel(false);
+    let server = Server::new(client_listeners, member)
         .with_network(transport.stats())
         .with_audit(audit_log.clone())
-        .accept_clients_when(accepts_clients);
-    let bound = BoundUrls::of(&server, peer_urls);
-    // Probes and scrapes get responses from here on, with or without a quorum.
-    let serving = server.serve()?;
-    announce_listeners(config, &driver, &bound);
-    let serve = serve_clients(&mut driver, archive.as_mut(), |driver| {
-        ready.send_replace(true);
-        driver.handle().start_lease_countdown();
-        warn_about_peer_urls(config, driver);
-        announce_ready(driver, &bound);
-        greet(config, driver.is_new());
+        .accept_clients_when(ready_rx);
+    let bound_urls = BoundUrls::from_server(&server, peer_urls);
+    // From here on, health probes and metrics are served even without a quorum.
+    let client_server = server.serve()?;
+    log_listeners(config, &member_runtime, &bound_urls);
+
+    let serve_future = serve_clients(&mut member_runtime, archive.as_mut(), |member_runtime| {
+        ready_tx.send_replace(true);
+        member_runtime.handle().start_lease_countdown();
+        warn_about_peer_urls(config, member_runtime);
+        announce_ready(member_runtime, &bound_urls);
+        greet(config, member_runtime.is_new());
     });
-    let end = runtime.block_on(stop_cause(&mut signals, &handle, serve));
-    limit_shutdown(&end);
-    let led = handle.leads() && handle.membership().voters().len() > 1;
-    runtime.block_on(prepare_shutdown(config, &end, &handle));
-    let is_handed_over = led && matches!(end, StopCause::Signal(_));
+    let stop_cause = tokio_runtime.block_on(wait_for_stop(&mut signals, &handle, serve_future));
+
+    start_shutdown_watchdog(&stop_cause);
+    let was_leader_with_peers = handle.leads() && handle.membership().voters().len() > 1;
+    tokio_runtime.block_on(prepare_shutdown(config, &stop_cause, &handle));
+    let has_transferred_leadership =
+        was_leader_with_peers && matches!(stop_cause, StopCause::Signal(_));
     handle.stop_lease_expiry();
-    close_listeners(config, serving, is_handed_over);
-    archive.into_iter().for_each(Archiving::finish);
+    close_listeners(config, client_server, has_transferred_leadership);
+
+    if let Some(archive) = archive {
+        archive.finish();
+    }
     collector.finish();
-    driver.stop();
+    member_runtime.stop();
     transport.stop();
-    peers.shutdown(Duration::ZERO);
-    runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
-    end_process(config, end)
+    peer_server.shutdown(Duration::ZERO);
+    tokio_runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
+    exit_process(config, stop_cause)
 }
 
-/// Returns the exit code for an error of [`run`].
+/// Returns the exit code for an error returned by [`run`].
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<BootError>() {
         Some(BootError::Diverged(_)) => EXIT_DIVERGED,
         Some(error) if error.proves_damage() => EXIT_REPLACE,
-        _ => error.downcast_ref().map_or(1, stop_code),
+        _ => error.downcast_ref().map_or(1, exit_code_for_stop),
     }
 }
 
-fn stop_code(reason: &StopReason) -> u8 {
+fn exit_code_for_stop(reason: &StopReason) -> u8 {
     match reason {
         StopReason::Removed => 0,
         StopReason::LostEntries { .. } => EXIT_REPLACE,
@@ -137,8 +155,8 @@ fn stop_code(reason: &StopReason) -> u8 {
     }
 }
 
-/// Finds the cluster of a member without a log, and returns the TLS settings for dialing peers.
-fn bootstrap(
+/// Determines the cluster of a member that has no WAL. Returns the TLS settings for dialing peers.
+fn bootstrap_cluster(
     config: &Config,
     options: &mut Options,
     expiry: &Arc<Expiry>,
@@ -150,124 +168,132 @@ fn bootstrap(
     Ok(tls.map(|tls| tls.with_server_name(result.peer_server_name)))
 }
 
-/// Opens the archive, and makes the member from it if the flags ask for that.
+/// Opens the archive, and restores the member from it if the flags request that.
 fn open_archive(
     config: &Config,
     options: &Options,
     clock: Arc<OsClock>,
-    runtime: &tokio::runtime::Runtime,
-) -> anyhow::Result<Option<Archiving>> {
-    let Some(mut archive) = Archiving::open(config, options, clock)? else { return Ok(None) };
-    if archive.is_source(config, options)? {
-        // A wrong address or certificate must not show only after a promotion.
+    tokio_runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<Option<ArchiveService>> {
+    let Some(mut archive) = ArchiveService::open(config, options, clock)? else { return Ok(None) };
+    if archive.needs_restore(config, options)? {
+        // Report a bad address or certificate now, rather than after a promotion.
         BoundListeners::bind(server_config(config, &Arc::default()))?;
         BoundListeners::bind(peer_server_config(config, &Arc::default()))?;
-        archive.make_member(config, runtime)?;
+        archive.restore_member(config, tokio_runtime)?;
     }
     Ok(Some(archive))
 }
 
-/// Calls `accept` once clients may be served. Returns only if the archive cannot start.
+/// Calls `on_ready` once clients may be served. Returns only if the archive cannot start.
 async fn serve_clients(
-    driver: &mut Driver,
-    archive: Option<&mut Archiving>,
-    accept: impl FnOnce(&Driver),
+    member_runtime: &mut Driver,
+    archive: Option<&mut ArchiveService>,
+    on_ready: impl FnOnce(&Driver),
 ) -> anyhow::Error {
-    if !driver.ready().await {
-        // The initial corruption check may have failed, so no client must be served.
+    if !member_runtime.ready().await {
+        // The initial corruption check may have failed, so clients must not be served.
         return std::future::pending().await;
     }
+
     if let Some(archive) = archive
-        && let Err(error) = archive.start(&driver.handle(), driver.is_new()).await
+        && let Err(error) = archive.start(&member_runtime.handle(), member_runtime.is_new()).await
     {
         return error;
     }
-    accept(driver);
+
+    on_ready(member_runtime);
     std::future::pending().await
 }
 
-/// Runs `serve` until a signal comes, or until the member ends by itself.
-async fn stop_cause(
+/// Runs `serve` until a signal arrives or the member stops on its own.
+async fn wait_for_stop(
     signals: &mut StopSignals,
     handle: &Handle,
     serve: impl Future<Output = anyhow::Error>,
 ) -> StopCause {
     tokio::select! {
-        why = serve => StopCause::Member(StopReason::Failed(format!("{why:#}"))),
+        error = serve => StopCause::Member(StopReason::Failed(format!("{error:#}"))),
         signal = signals.recv() => StopCause::Signal(signal),
         reason = handle.stopped() => StopCause::Member(reason),
     }
 }
 
-/// Ends the process after [`SHUTDOWN_TIMEOUT`], which is as safe as a crash. A member that waits for
-/// a stuck thread could otherwise lead for good, without expiring leases.
-fn limit_shutdown(end: &StopCause) {
-    let (code, cause) = match end {
-        StopCause::Signal(number) => (1, signal_name(*number).to_owned()),
-        StopCause::Member(reason) => (stop_code(reason), reason.to_string()),
+/// Starts a thread that exits the process after [`SHUTDOWN_TIMEOUT`], which is as safe as a crash.
+/// Otherwise, a member waiting for a stuck thread could stay leader forever and expire no leases.
+fn start_shutdown_watchdog(stop_cause: &StopCause) {
+    let (code, cause) = match stop_cause {
+        StopCause::Signal(signal) => (1, signal_name(*signal).to_owned()),
+        StopCause::Member(reason) => (exit_code_for_stop(reason), reason.to_string()),
     };
-    let log = move || {
+
+    let log_timeout = move || {
         tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now")
     };
-    let exit = move || {
+    let exit_after_timeout = move || {
         std::thread::sleep(SHUTDOWN_TIMEOUT);
-        // On another thread, because the logger may be stuck as well.
-        let _ = std::thread::Builder::new().spawn(log);
+        // Log from another thread, because the logger may be stuck as well.
+        let _ = std::thread::Builder::new().spawn(log_timeout);
         std::thread::sleep(DRAIN_TIMEOUT);
         std::process::exit(code.into())
     };
-    if let Err(error) = std::thread::Builder::new().name("shutdown".to_owned()).spawn(exit) {
+
+    if let Err(error) =
+        std::thread::Builder::new().name("shutdown".to_owned()).spawn(exit_after_timeout)
+    {
         tracing::warn!(%error, "this shutdown has no time limit");
     }
 }
 
-/// Closes the listeners and lets requests in progress finish. `is_handed_over` says that another
-/// member leads now.
-fn close_listeners(config: &Config, serving: RunningServer, is_handed_over: bool) {
-    let handed_over = Instant::now();
-    serving.shutdown(DRAIN_TIMEOUT);
-    if is_handed_over {
-        // Peers learn of the new leader by its first heartbeat. Until then this member forwards
-        // their requests.
-        let beat = config.heartbeat_interval.min(DRAIN_TIMEOUT);
-        std::thread::sleep(beat.saturating_sub(handed_over.elapsed()));
+/// Closes the client listeners, and waits for in-flight requests to finish.
+fn close_listeners(
+    config: &Config,
+    client_server: RunningServer,
+    has_transferred_leadership: bool,
+) {
+    let start = Instant::now();
+    client_server.shutdown(DRAIN_TIMEOUT);
+    if has_transferred_leadership {
+        // Peers learn about the new leader from its first heartbeat. Until then, this member
+        // must keep forwarding their requests.
+        let grace_period = config.heartbeat_interval.min(DRAIN_TIMEOUT);
+        std::thread::sleep(grace_period.saturating_sub(start.elapsed()));
     }
 }
 
-/// Returns the member as the services for clients use it.
+/// Wraps the runtime handle in the interface that the client API uses.
 fn local_member(config: &Config, handle: &Handle, login: Login) -> LocalMember {
     LocalMember::new(handle.clone())
         .with_strict_reconfig(config.strict_reconfig_check)
         .with_login(login)
 }
 
-/// Ends the process: by the signal, with success, or with the member's error.
-fn end_process(config: &Config, end: StopCause) -> anyhow::Result<()> {
-    match end {
-        // As in etcd, a removed member ends with success: a supervisor that restarts it would only
-        // see it end again.
+/// Re-raises the stop signal if there was one. Otherwise, returns the result to exit with.
+fn exit_process(config: &Config, stop_cause: StopCause) -> anyhow::Result<()> {
+    match stop_cause {
+        // As in etcd, a removed member exits with 0, so that supervisors do not restart it.
         StopCause::Member(StopReason::Removed) => Ok(()),
         StopCause::Member(reason) => Err(reason.into()),
-        StopCause::Signal(number) => {
+        StopCause::Signal(signal) => {
             tracing::info!(
                 name = %config.name,
                 "data-dir" = %config.data_dir.display(),
                 "closed etcd server"
             );
-            Ok(end_by(number)?)
+            Ok(exit_with_signal(signal)?)
         }
     }
 }
 
-/// Logs the reason of the shutdown and waits for last work, before the listeners close.
-async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
-    match end {
-        StopCause::Signal(number) => {
+/// Logs the reason for the shutdown, and does the work that must precede closing the listeners.
+async fn prepare_shutdown(config: &Config, stop_cause: &StopCause, handle: &Handle) {
+    match stop_cause {
+        StopCause::Signal(signal) => {
             mainstay_events::emit!(
                 handle.options().events,
                 Stop,
                 info,
-                signal = signal_name(*number),
+                signal = signal_name(*signal),
                 "received signal; shutting down"
             );
             tracing::info!(
@@ -275,18 +301,19 @@ async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
                 "data-dir" = %config.data_dir.display(),
                 "closing etcd server"
             );
-            // Clients are still served, and their requests go to the next leader.
-            let handed_over =
+
+            // Clients are still being served, and their requests are forwarded to the new leader.
+            let transfer_result =
                 tokio::time::timeout(DRAIN_TIMEOUT, handle.transfer_leadership()).await;
-            if let Ok(Err(error)) = handed_over {
+            if let Ok(Err(error)) = transfer_result {
                 tracing::warn!(%error, "leadership transfer failed");
             }
         }
         StopCause::Member(reason @ StopReason::Removed) => {
             tracing::warn!(error = %reason, "server error");
-            // Peers, and the client that removed this member, may still need its messages about the
-            // last entries.
-            tokio::time::sleep(REMOVED_DELAY).await;
+            // The peers, and the client that removed this member, may still be waiting for its
+            // responses to the last entries.
+            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
             tracing::warn!(
                 advice = "move it aside, and keep it until the remaining members are healthy",
                 "data-dir used by this member must be removed"
@@ -296,7 +323,7 @@ async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
     }
 }
 
-/// URLs of the bound listeners, with the ports that the system chose for port 0.
+/// The URLs of the bound listeners, with port 0 replaced by the port that the OS assigned.
 struct BoundUrls {
     clients: Vec<String>,
     http: Vec<String>,
@@ -305,7 +332,7 @@ struct BoundUrls {
 }
 
 impl BoundUrls {
-    fn of(server: &Server<LocalMember>, peers: Vec<String>) -> BoundUrls {
+    fn from_server(server: &Server<LocalMember>, peers: Vec<String>) -> BoundUrls {
         BoundUrls {
             clients: server.client_urls(),
             http: server.http_only_urls(),
@@ -315,93 +342,99 @@ impl BoundUrls {
     }
 }
 
-/// Logs who the member is, and where it listens. Clients are accepted later.
-fn announce_listeners(config: &Config, driver: &Driver, bound: &BoundUrls) {
-    let identity = driver.handle().identity();
+/// Logs the member's identity and listen addresses. Clients are not yet accepted at this point.
+fn log_listeners(config: &Config, member_runtime: &Driver, bound_urls: &BoundUrls) {
+    let identity = member_runtime.handle().identity();
     tracing::info!(
         "cluster-id" = %identity.cluster,
         "local-member-id" = %identity.member,
         "{} local member",
-        if driver.is_new() { "starting" } else { "restarting" }
+        if member_runtime.is_new() { "starting" } else { "restarting" }
     );
     tracing::info!(
         "local-member-id" = %identity.member,
-        "initial-advertise-peer-urls.json" = %json_strings(texts(&config.initial_advertise_peer_urls)),
-        "listen-peer-urls.json" = %json_strings(&bound.peers),
-        "advertise-client-urls.json" = %json_strings(texts(&config.advertise_client_urls)),
-        "listen-client-urls.json" = %json_strings(&bound.clients),
-        "listen-client-http-urls.json" = %json_strings(&bound.http),
-        "listen-metrics-urls.json" = %json_strings(&bound.metrics),
+        "initial-advertise-peer-urls.json" = %urls_to_json(&config.initial_advertise_peer_urls),
+        "listen-peer-urls.json" = %json_strings(&bound_urls.peers),
+        "advertise-client-urls.json" = %urls_to_json(&config.advertise_client_urls),
+        "listen-client-urls.json" = %json_strings(&bound_urls.clients),
+        "listen-client-http-urls.json" = %json_strings(&bound_urls.http),
+        "listen-metrics-urls.json" = %json_strings(&bound_urls.metrics),
         "now serving peer/client/metrics"
     );
-    for address in &bound.metrics {
+    for address in &bound_urls.metrics {
         tracing::info!(address, "serving metrics");
     }
 }
 
 /// Warns if other members would dial none of the configured peer URLs, as happens after a restore
 /// without cluster flags. Call this once the member has caught up with membership changes.
-fn warn_about_peer_urls(config: &Config, driver: &Driver) {
-    let configured = &config.initial_advertise_peer_urls;
-    // The bootstrap has checked a new member, and an existing one may omit the flag.
-    if driver.is_new() || configured.iter().all(|url| url.as_str() == PEER_URL_DEFAULT) {
+fn warn_about_peer_urls(config: &Config, member_runtime: &Driver) {
+    let configured_urls = &config.initial_advertise_peer_urls;
+    // A new member's URLs were validated during bootstrap, and an existing one may omit the flag.
+    if member_runtime.is_new() || configured_urls.iter().all(|url| url.as_str() == PEER_URL_DEFAULT)
+    {
         return;
     }
 
-    let handle = driver.handle();
+    let handle = member_runtime.handle();
     let membership = handle.membership();
     let Some(member) = membership.member(handle.identity().member) else { return };
-    let mut recorded = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
-    if recorded.any(|url| configured.iter().any(|own| own.normalized() == url.normalized())) {
+    let mut recorded_urls = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
+    let is_configured = |recorded_url: Url| {
+        configured_urls.iter().any(|url| url.normalized() == recorded_url.normalized())
+    };
+    if recorded_urls.any(is_configured) {
         return;
     }
 
-    let configured: Vec<&str> = configured.iter().map(Url::as_str).collect();
+    let flag_value = url_strings(configured_urls).join(",");
     tracing::warn!(
         "recorded-peer-urls.json" = %json_strings(&member.peer_urls),
-        command = format!("etcdctl member update {} --peer-urls={}", member.id, configured.join(",")),
+        command = format!("etcdctl member update {} --peer-urls={flag_value}", member.id),
         "the recorded peer URLs of this member differ from --initial-advertise-peer-urls; if other \
          members cannot reach the recorded URLs, run this command before adding a member"
     );
 }
 
-/// Logs the lines that tools wait for, and notifies systemd.
-fn announce_ready(driver: &Driver, bound: &BoundUrls) {
-    let identity = driver.handle().identity();
+/// Logs the readiness messages that external tools wait for, and notifies systemd.
+fn announce_ready(member_runtime: &Driver, bound_urls: &BoundUrls) {
+    let identity = member_runtime.handle().identity();
     tracing::info!(
         "local-member-id" = %identity.member,
         "cluster-id" = %identity.cluster,
-        "new-member" = driver.is_new(),
+        "new-member" = member_runtime.is_new(),
         "published local member to cluster through raft"
     );
     mainstay_events::emit!(
-        driver.handle().options().events,
+        member_runtime.handle().options().events,
         Start,
         info,
         "ready to serve client requests"
     );
-    for url in &bound.clients {
-        // Tools search for the part that etcd's two messages share.
+
+    for url in &bound_urls.clients {
+        // Tools search for "serving client traffic", which both upstream messages start with.
         let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
-        let secure = matches!(scheme, "https" | "unixs");
+        let is_secure = matches!(scheme, "https" | "unixs");
         tracing::info!(
             traffic = "grpc+http",
             address,
             "serving client traffic {}",
-            if secure { "securely" } else { "insecurely; this is strongly discouraged!" }
+            if is_secure { "securely" } else { "insecurely; this is strongly discouraged!" }
         );
     }
+
     mainstay_logging::notify_ready();
 }
 
-/// Go's name of a signal that ends the process.
-fn signal_name(number: i32) -> &'static str {
-    if number == SIGINT { "interrupt" } else { "terminated" }
+/// Returns Go's name for SIGINT or SIGTERM.
+fn signal_name(signal: i32) -> &'static str {
+    if signal == SIGINT { "interrupt" } else { "terminated" }
 }
 
-/// Ends the process by the signal, as etcd does. The first process of a container survives the
-/// signal and ends with success.
-pub(crate) fn end_by(signal: i32) -> std::io::Result<()> {
+/// Terminates the process by re-raising `signal`, as upstream does. PID 1 of a container cannot
+/// be killed this way, so in that case this function returns `Ok`.
+pub(crate) fn exit_with_signal(signal: i32) -> std::io::Result<()> {
     if std::process::id() != 1 {
         signal_hook::low_level::emulate_default_handler(signal)?;
     }

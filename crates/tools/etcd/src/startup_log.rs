@@ -1,4 +1,4 @@
-//! Log lines of a start, with the messages and keys that tools for etcd expect.
+//! Startup log lines, using the messages and keys that etcd tooling expects.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use mainstay_logging::{Format, Output, Rotation, Settings, json_strings, level_n
 use mainstay_types::{DataDir, ETCD_VERSION};
 use tracing::{info, warn};
 
-/// Converts the log's settings for `mainstay-logging`.
+/// Converts the logging configuration to `mainstay-logging` settings.
 pub(crate) fn log_settings(log: &LogConfig) -> Settings {
     Settings {
         level: level_named(&log.level).expect("the configuration was checked"),
@@ -27,12 +27,12 @@ pub(crate) fn log_settings(log: &LogConfig) -> Settings {
                 LogOutput::File(path) => Output::File(path.clone()),
             })
             .collect(),
-        rotation: log.rotation.map(rotation),
+        rotation: log.rotation.map(rotation_settings),
     }
 }
 
-/// Converts the settings of log rotation for `mainstay-logging`.
-pub(crate) fn rotation(rotation: LogRotation) -> Rotation {
+/// Converts the log rotation configuration to `mainstay-logging` settings.
+pub(crate) fn rotation_settings(rotation: LogRotation) -> Rotation {
     Rotation {
         bytes_max: rotation.bytes_max,
         backups_max: rotation.backups_max as usize,
@@ -42,8 +42,8 @@ pub(crate) fn rotation(rotation: LogRotation) -> Rotation {
     }
 }
 
-/// Logs the notices that reading the configuration produced.
-pub(crate) fn notices(notices: &[Notice]) {
+/// Logs the notices produced while loading the configuration.
+pub(crate) fn log_notices(notices: &[Notice]) {
     for notice in notices {
         match notice {
             Notice::Info(message) => info!("{message}"),
@@ -74,52 +74,57 @@ pub(crate) fn notices(notices: &[Notice]) {
     }
 }
 
-/// Logs the lines of a start: notices, arguments, and the whole configuration.
-pub(crate) fn started(config: &Config, args: &[String], noticed: &[Notice]) {
-    notices(noticed);
-    running(args);
-    dump(config);
+/// Logs the notices, the command-line arguments and the full configuration.
+pub(crate) fn log_startup(config: &Config, args: &[String], notices: &[Notice]) {
+    log_notices(notices);
+    log_arguments(args);
+    log_config(config);
 }
 
-/// Logs the arguments of the process.
-pub(crate) fn running(args: &[String]) {
-    let program = std::env::args_os().next().unwrap_or_default().to_string_lossy().into_owned();
-    let shown = json_strings(std::iter::once(program).chain(without_passwords(args)));
-    info!("args.json" = %shown, "Running: ");
+/// Logs the command line, with passwords redacted.
+pub(crate) fn log_arguments(args: &[String]) {
+    let binary = std::env::args_os().next().unwrap_or_default().to_string_lossy().into_owned();
+    let args_json = json_strings(std::iter::once(binary).chain(redact_passwords(args)));
+    info!("args.json" = %args_json, "Running: ");
 }
 
-/// Removes passwords from the arguments, for the log. A password follows its flag after `=` or as
-/// an argument of its own.
-fn without_passwords(args: &[String]) -> Vec<String> {
-    let is_password = |name: &str| name.trim_start_matches('-') == "discovery-password";
-    let is_archive = |name: &str| name.trim_start_matches('-') == "archive-url";
-    let mut value_follows = false;
-    let mut url_follows = false;
-    let shown = args.iter().map(|arg| {
-        let hidden = std::mem::replace(&mut value_follows, is_password(arg));
-        // The member refuses such a URL of an archive, but only after this line.
-        let has_login = arg.contains("://") && arg.contains(['@', '?']) && !arg.contains("file://");
-        let is_url = std::mem::replace(&mut url_follows, is_archive(arg));
-        match arg.split_once('=') {
-            Some((name, _)) if has_login && is_archive(name) => format!("{name}=..."),
-            _ if hidden || has_login && is_url => "...".to_owned(),
-            Some((name, _)) if is_password(name) => format!("{name}=..."),
+/// Replaces passwords, and archive URLs that may contain credentials, with `...`. Handles both
+/// `--flag=value` and `--flag value`.
+fn redact_passwords(args: &[String]) -> Vec<String> {
+    let is_password_flag = |name: &str| name.trim_start_matches('-') == "discovery-password";
+    let is_archive_flag = |name: &str| name.trim_start_matches('-') == "archive-url";
+
+    let mut redacted_args = Vec::new();
+    let mut previous_arg = "";
+    for arg in args {
+        // Archive URLs with credentials are rejected, but only after the arguments are logged.
+        let has_credentials =
+            arg.contains("://") && arg.contains(['@', '?']) && !arg.contains("file://");
+        let is_secret_value =
+            is_password_flag(previous_arg) || (has_credentials && is_archive_flag(previous_arg));
+
+        redacted_args.push(match arg.split_once('=') {
+            Some((name, _)) if has_credentials && is_archive_flag(name) => format!("{name}=..."),
+            _ if is_secret_value => "...".to_owned(),
+            Some((name, _)) if is_password_flag(name) => format!("{name}=..."),
             _ => arg.clone(),
-        }
-    });
-    shown.collect()
+        });
+        previous_arg = arg;
+    }
+    redacted_args
 }
 
-/// Logs the whole configuration.
-fn dump(config: &Config) {
+/// Logs the full configuration, split over two lines.
+fn log_config(config: &Config) {
     let (retention, mode) = match config.compaction.auto {
         AutoCompaction::Off => ("0s".to_owned(), "periodic"),
         AutoCompaction::Periodic(age) => (number::format_std_duration(age), "periodic"),
-        AutoCompaction::Revision(n) => (n.to_string(), "revision"),
+        AutoCompaction::Revision(revisions) => (revisions.to_string(), "revision"),
     };
-    // etcd prints -1 for no quota.
-    let quota =
+    // Upstream prints -1 if the quota is disabled.
+    let quota_bytes =
         config.backend.quota_bytes.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(-1);
+
     info!(
         "etcd-version" = %ETCD_VERSION,
         "mainstay-version" = env!("CARGO_PKG_VERSION"),
@@ -134,17 +139,17 @@ fn dump(config: &Config) {
         "max-wals" = config.max_wals,
         "max-snapshots" = config.max_snapshots,
         "snapshot-catchup-entries" = config.snapshot_catchup_entries,
-        "initial-advertise-peer-urls.json" = %urls(&config.initial_advertise_peer_urls),
-        "listen-peer-urls.json" = %urls(&config.listen_peer_urls),
-        "advertise-client-urls.json" = %urls(&config.advertise_client_urls),
-        "listen-client-urls.json" = %urls(&config.listen_client_urls),
-        "listen-client-http-urls.json" = %urls(&config.listen_client_http_urls),
-        "listen-metrics-urls.json" = %urls(&config.listen_metrics_urls),
+        "initial-advertise-peer-urls.json" = %urls_to_json(&config.initial_advertise_peer_urls),
+        "listen-peer-urls.json" = %urls_to_json(&config.listen_peer_urls),
+        "advertise-client-urls.json" = %urls_to_json(&config.advertise_client_urls),
+        "listen-client-urls.json" = %urls_to_json(&config.listen_client_urls),
+        "listen-client-http-urls.json" = %urls_to_json(&config.listen_client_http_urls),
+        "listen-metrics-urls.json" = %urls_to_json(&config.listen_metrics_urls),
         "initial-cluster" = %config.initial_cluster,
         "initial-cluster-state" = %config.initial_cluster_state,
         "initial-cluster-token" = %config.initial_cluster_token,
         "initial-cluster-version" = %config.initial_cluster_version,
-        "quota-backend-bytes" = quota,
+        "quota-backend-bytes" = quota_bytes,
         "max-request-bytes" = config.max_request_bytes,
         "max-concurrent-streams" = config.max_concurrent_streams,
         "pre-vote" = config.pre_vote,
@@ -153,24 +158,24 @@ fn dump(config: &Config) {
         "auto-compaction-retention" = %retention,
         "starting an etcd server"
     );
-    tuning(config);
+    log_tuning(config);
 }
 
-/// Logs the remaining settings: one event of `tracing` holds only 32 fields.
-fn tuning(config: &Config) {
-    let show = |duration: Duration| number::format_std_duration(duration);
+/// Logs the remaining settings separately, because a `tracing` event holds only 32 fields.
+fn log_tuning(config: &Config) {
+    let format_duration = |duration: Duration| number::format_std_duration(duration);
     info!(
         "max-txn-ops" = config.max_txn_ops,
-        "backend-batch-interval" = %show(config.backend.batch_interval),
+        "backend-batch-interval" = %format_duration(config.backend.batch_interval),
         "backend-batch-limit" = config.backend.batch_limit,
         "compaction-batch-limit" = config.compaction.batch_limit,
-        "compaction-sleep-interval" = %show(config.compaction.sleep_interval),
-        "watch-progress-notify-interval" = %show(config.watch_progress_notify_interval),
-        "warning-apply-duration" = %show(config.warning_apply_duration),
-        "warning-unary-request-duration" = %show(config.warning_unary_request_duration),
-        "grpc-keepalive-min-time" = %show(config.keepalive.min_time),
-        "grpc-keepalive-interval" = %show(config.keepalive.interval),
-        "grpc-keepalive-timeout" = %show(config.keepalive.timeout),
+        "compaction-sleep-interval" = %format_duration(config.compaction.sleep_interval),
+        "watch-progress-notify-interval" = %format_duration(config.watch_progress_notify_interval),
+        "warning-apply-duration" = %format_duration(config.warning_apply_duration),
+        "warning-unary-request-duration" = %format_duration(config.warning_unary_request_duration),
+        "grpc-keepalive-min-time" = %format_duration(config.keepalive.min_time),
+        "grpc-keepalive-interval" = %format_duration(config.keepalive.interval),
+        "grpc-keepalive-timeout" = %format_duration(config.keepalive.timeout),
         "client-cert-auth" = config.client_tls.requires_caller_cert(),
         "peer-client-cert-auth" = config.peer_tls.requires_caller_cert(),
         "cors.json" = %json_strings(&config.cors),
@@ -180,6 +185,6 @@ fn tuning(config: &Config) {
     );
 }
 
-fn urls(urls: &[Url]) -> String {
+pub(crate) fn urls_to_json(urls: &[Url]) -> String {
     json_strings(urls.iter().map(Url::as_str))
 }

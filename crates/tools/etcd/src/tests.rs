@@ -1,44 +1,54 @@
-//! Tests that need a process of their own.
+//! Tests that change process-wide state, and therefore rerun themselves in a child process.
 
 use std::process::{Command, Output};
 
-/// Set in the process that panics.
-const PANICS: &str = "MAINSTAY_TEST_PANICS";
-/// Set in the process that pins its memory.
-const PINS: &str = "MAINSTAY_TEST_PINS";
+/// The environment variable that makes the child process panic.
+const PANIC_CHILD_ENV: &str = "MAINSTAY_TEST_PANICS";
+/// The environment variable that makes the child process lock its memory.
+const MLOCK_CHILD_ENV: &str = "MAINSTAY_TEST_PINS";
 
 #[test]
-fn a_panic_on_any_thread_ends_the_process() {
-    if std::env::var_os(PANICS).is_some() {
+fn panic_on_any_thread_exits_process() {
+    if std::env::var_os(PANIC_CHILD_ENV).is_some() {
         mainstay_env_os::exit_on_panic();
-        // Without the hook the panic would stay with its thread, and this process would end well.
+        // Without the hook, only this thread would die, and the process would exit with 0.
         let _ = std::thread::spawn(|| panic!("on purpose")).join();
         return;
     }
-    let out = rerun_test("tests::a_panic_on_any_thread_ends_the_process", PANICS);
-    assert_eq!(out.status.code(), Some(2), "{out:?}");
-    assert!(String::from_utf8_lossy(&out.stderr).contains("on purpose"), "{out:?}");
+
+    let output = run_test_in_child("tests::panic_on_any_thread_exits_process", PANIC_CHILD_ENV);
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("on purpose"), "{output:?}");
 }
 
 #[test]
-fn pinned_memory_is_locked() {
-    if std::env::var_os(PINS).is_some() {
-        let status = || std::fs::read_to_string("/proc/self/status").expect("of this process");
-        let is_locked = || !status().contains("VmLck:\t       0 kB");
+fn lock_memory_locks_pages_or_reports_missing_capability() {
+    if std::env::var_os(MLOCK_CHILD_ENV).is_some() {
+        let read_status =
+            || std::fs::read_to_string("/proc/self/status").expect("/proc is readable");
+        let is_locked = || !read_status().contains("VmLck:\t       0 kB");
         assert!(!is_locked());
-        match super::preflight::pin_memory() {
+
+        match super::preflight::lock_memory() {
             Ok(()) => assert!(is_locked()),
             Err(error) => assert!(error.to_string().contains("IPC_LOCK"), "{error}"),
         }
         return;
     }
-    let out = rerun_test("tests::pinned_memory_is_locked", PINS);
-    assert!(out.status.success(), "{out:?}");
+
+    let output = run_test_in_child(
+        "tests::lock_memory_locks_pages_or_reports_missing_capability",
+        MLOCK_CHILD_ENV,
+    );
+    assert!(output.status.success(), "{output:?}");
 }
 
-/// Runs a test in a new process, with this variable set.
-fn rerun_test(name: &str, variable: &str) -> Output {
-    let me = std::env::current_exe().expect("a running test has a path");
-    let out = Command::new(me).args(["--exact", name, "--nocapture"]).env(variable, "1").output();
-    out.expect("the test runs again")
+/// Runs a test in a child process, with the given environment variable set.
+fn run_test_in_child(name: &str, variable: &str) -> Output {
+    let test_binary = std::env::current_exe().expect("the test binary has a path");
+    Command::new(test_binary)
+        .args(["--exact", name, "--nocapture"])
+        .env(variable, "1")
+        .output()
+        .expect("the child process starts")
 }

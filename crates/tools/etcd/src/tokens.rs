@@ -1,4 +1,4 @@
-//! Login and tokens of clients, as `--auth-token` describes them.
+//! Sets up client authentication and tokens according to `--auth-token`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use mainstay_client_api::Login;
 use mainstay_config::Config;
 use mainstay_credentials::{Jwt, JwtOptions, TokenKind, TokenOptionError};
 
-/// Login settings of the member.
+/// The member's authentication settings.
 pub(crate) struct LoginSetup {
     /// Checks passwords and tokens.
     pub(crate) login: Login,
@@ -18,9 +18,9 @@ pub(crate) struct LoginSetup {
 /// Reads `--auth-token` and its key files, before the member boots.
 ///
 /// # Errors
-/// The option is invalid, in etcd's words. Details are logged.
-pub(crate) fn login(config: &Config) -> Result<LoginSetup, TokenOptionError> {
-    login_setup(config).inspect_err(|error| {
+/// Returns upstream's error if the flag or a key file is invalid, and logs the details.
+pub(crate) fn set_up_login(config: &Config) -> Result<LoginSetup, TokenOptionError> {
+    build_login_setup(config).inspect_err(|error| {
         if let Some(detail) = error.detail() {
             tracing::error!(error = detail, "problem loading JWT options");
         }
@@ -28,30 +28,32 @@ pub(crate) fn login(config: &Config) -> Result<LoginSetup, TokenOptionError> {
     })
 }
 
-fn login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
-    let (kind, unknown) = mainstay_etcd::token_kind(config)?;
+fn build_login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
+    let (kind, unknown_options) = mainstay_etcd::parse_auth_token_flag(config)?;
     let login = Login::new(config.auth.bcrypt_cost);
+
     Ok(match kind {
         TokenKind::Simple => {
             tracing::warn!("simple token is not cryptographically signed");
             LoginSetup { login, simple_ttl: Some(config.auth.token_ttl) }
         }
         TokenKind::Jwt(options) => {
-            if !unknown.is_empty() {
-                let keys = mainstay_logging::json_strings(&unknown);
-                tracing::warn!("keys.json" = %keys, "unknown JWT options");
+            if !unknown_options.is_empty() {
+                let keys_json = mainstay_logging::json_strings(&unknown_options);
+                tracing::warn!("keys.json" = %keys_json, "unknown JWT options");
             }
-            LoginSetup { login: login.with_jwt(signed(options)?), simple_ttl: None }
+            LoginSetup { login: login.with_jwt(load_jwt_keys(options)?), simple_ttl: None }
         }
         TokenKind::None => LoginSetup { login: login.without_tokens(), simple_ttl: None },
     })
 }
 
-fn signed(options: JwtOptions) -> Result<Arc<Jwt>, TokenOptionError> {
+fn load_jwt_keys(options: JwtOptions) -> Result<Arc<Jwt>, TokenOptionError> {
     let jwt = Arc::new(Jwt::load(options)?);
     if let Err(error) = jwt.start_reloading() {
         tracing::error!(%error, "changes to the token keys take effect only after a restart");
     }
+
     if !jwt.signs() {
         tracing::info!(
             "without a private key this member cannot issue tokens and only accepts tokens from \

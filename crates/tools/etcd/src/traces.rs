@@ -1,4 +1,4 @@
-//! The thread `traces`, which sends sampled calls to a collector of OpenTelemetry.
+//! The `traces` thread, which exports sampled calls to an OpenTelemetry collector.
 
 use std::io;
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,109 +18,127 @@ use opentelemetry_proto::tonic::trace::v1::{
 };
 use tokio::sync::mpsc::{self, Receiver};
 
-/// Traces of one request to the collector.
+/// Maximum number of traces in one export request.
 const BATCH_TRACES_MAX: usize = 256;
-/// Pause after a request that was not full, or has failed.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Time for one request.
+/// Pause after an export that failed or did not fill a batch.
+const EXPORT_PAUSE: Duration = Duration::from_secs(1);
+/// Timeout for one export request, including the time to connect.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the thread, if tracing is on.
+/// Starts the exporter thread if tracing is enabled.
 pub(crate) fn start(config: &Config, insight: &Insight) -> io::Result<()> {
     let Some(config) = config.tracing.clone() else { return Ok(()) };
+
     let (sender, mut traces) = mpsc::channel(TRACES_WAITING_MAX);
-    // No call waits for the collector, so a full queue drops the trace.
-    insight.tracer.get_or_init(|| Box::new(move |trace| drop(sender.try_send(trace))));
+    insight.tracer.get_or_init(|| {
+        Box::new(move |trace| {
+            // Calls must never wait for the collector, so drop the trace if the queue is full.
+            let _ = sender.try_send(trace);
+        })
+    });
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .on_thread_start(contain_thread)
         .enable_all()
         .build()?;
-    let export = move || {
-        while let Err(error) = contain("traces", || runtime.block_on(run(&config, &mut traces))) {
+    let run_exporter = move || {
+        while let Err(error) =
+            contain("traces", || runtime.block_on(export_traces(&config, &mut traces)))
+        {
             tracing::warn!(address = config.address, %error, "failed to export traces");
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(EXPORT_PAUSE);
         }
     };
-    std::thread::Builder::new().name("traces".into()).spawn(export).map(drop)
+    std::thread::Builder::new().name("traces".into()).spawn(run_exporter).map(drop)
 }
 
-async fn run(config: &TracingConfig, traces: &mut Receiver<Trace>) {
-    let names =
-        [("service.name", &config.service_name), ("service.instance.id", &config.instance_id)];
-    let names = names.into_iter().filter(|(_, value)| !value.is_empty());
+async fn export_traces(config: &TracingConfig, traces: &mut Receiver<Trace>) {
     let attributes =
-        names.map(|(name, value)| attribute((name, Attribute::Text(value.clone())))).collect();
+        [("service.name", &config.service_name), ("service.instance.id", &config.instance_id)]
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| to_key_value(name, Attribute::Text(value.clone())))
+            .collect();
     let resource = Some(Resource { attributes, ..Resource::default() });
+
     let mut batch = Vec::new();
-    let mut client = None;
+    let mut cached_client = None;
     let mut rng = OsRng::new();
     let mut has_failed = false;
-    while let count @ 1.. = traces.recv_many(&mut batch, BATCH_TRACES_MAX).await {
-        let spans = batch.drain(..).flat_map(|trace| spans(trace, &mut rng)).collect();
+    while let batch_len @ 1.. = traces.recv_many(&mut batch, BATCH_TRACES_MAX).await {
+        let spans = batch.drain(..).flat_map(|trace| build_spans(trace, &mut rng)).collect();
         let scope_spans = vec![ScopeSpans { spans, ..ScopeSpans::default() }];
         let resource_spans = vec![ResourceSpans {
             resource: resource.clone(),
             scope_spans,
             ..ResourceSpans::default()
         }];
+
         let export = async {
-            let connected = match client.take() {
-                Some(connected) => connected,
+            let client = match cached_client.take() {
+                Some(client) => client,
                 None => Client::connect(&config.address, &Options::default()).await?,
             };
-            TraceServiceClient::new(connected.transport())
+            TraceServiceClient::new(client.transport())
                 .export(ExportTraceServiceRequest { resource_spans })
                 .await?;
-            anyhow::Ok(connected)
+            anyhow::Ok(client)
         };
-        match tokio::time::timeout(EXPORT_TIMEOUT, export)
+        let result = tokio::time::timeout(EXPORT_TIMEOUT, export)
             .await
-            .unwrap_or_else(|late| Err(late.into()))
-        {
-            Ok(connected) => client = Some(connected),
+            .unwrap_or_else(|timeout_error| Err(timeout_error.into()));
+        match result {
+            Ok(client) => cached_client = Some(client),
+            // Log only the first of several consecutive failures.
             Err(error) if !has_failed => {
                 tracing::warn!(address = config.address, %error, "failed to export traces")
             }
             Err(_) => {}
         }
-        has_failed = client.is_none();
-        if has_failed || count < BATCH_TRACES_MAX {
-            tokio::time::sleep(PAUSE).await;
+
+        has_failed = cached_client.is_none();
+        if has_failed || batch_len < BATCH_TRACES_MAX {
+            tokio::time::sleep(EXPORT_PAUSE).await;
         }
     }
 }
 
-/// Returns the span of the call, below it that of the request, and below that its stages.
-fn spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
-    let mut id = || (rng.next_u64() | 1).to_be_bytes().to_vec();
-    let start = trace.start.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
+/// Converts a trace to spans. The call is the root, the request is its child, and the stages are
+/// children of the request.
+fn build_spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
+    // Setting the lowest bit avoids the all-zero ID, which is invalid.
+    let mut generate_id = || (rng.next_u64() | 1).to_be_bytes().to_vec();
+    let start_nanos = trace.start.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
     let (service, method) = trace.path[1..].split_once('/').unwrap_or_default();
-    let rpc = [("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)]
-        .map(|(name, text)| (name, Attribute::Text(text.to_owned())));
-    let call = Span {
-        trace_id: trace
-            .parent
-            .map_or_else(|| [id(), id()].concat(), |it| it.trace_id.to_be_bytes().to_vec()),
-        span_id: id(),
+    let rpc_attributes = vec![
+        to_key_value("rpc.system", Attribute::Text("grpc".to_owned())),
+        to_key_value("rpc.service", Attribute::Text(service.to_owned())),
+        to_key_value("rpc.method", Attribute::Text(method.to_owned())),
+        to_key_value("rpc.grpc.status_code", Attribute::Number(trace.code)),
+    ];
+
+    let call_span = Span {
+        trace_id: trace.parent.map_or_else(
+            || [generate_id(), generate_id()].concat(),
+            |parent| parent.trace_id.to_be_bytes().to_vec(),
+        ),
+        span_id: generate_id(),
         parent_span_id: trace
             .parent
-            .map(|it| it.span_id.to_be_bytes().to_vec())
+            .map(|parent| parent.span_id.to_be_bytes().to_vec())
             .unwrap_or_default(),
         name: trace.path[1..].to_owned(),
         kind: SpanKind::Server.into(),
-        start_time_unix_nano: start,
-        end_time_unix_nano: start + trace.took.as_nanos() as u64,
-        attributes: rpc
-            .into_iter()
-            .chain([("rpc.grpc.status_code", Attribute::Number(trace.code))])
-            .map(attribute)
-            .collect(),
+        start_time_unix_nano: start_nanos,
+        end_time_unix_nano: start_nanos + trace.took.as_nanos() as u64,
+        attributes: rpc_attributes,
         status: (trace.code != 0)
             .then(|| Status { code: StatusCode::Error.into(), ..Status::default() }),
         ..Span::default()
     };
-    let mut child = |parent: &Span, name: &str| Span {
-        span_id: id(),
+
+    let mut new_child_span = |parent: &Span, name: &str| Span {
+        span_id: generate_id(),
         parent_span_id: parent.span_id.clone(),
         name: name.to_owned(),
         kind: SpanKind::Internal.into(),
@@ -128,24 +146,25 @@ fn spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
         status: None,
         ..parent.clone()
     };
-    let Some((name, attributes)) = trace.request else { return vec![call] };
-    let request =
-        Span { attributes: attributes.into_iter().map(attribute).collect(), ..child(&call, name) };
-    let mut all = Vec::new();
-    let mut time = start;
+    let Some((name, attributes)) = trace.request else { return vec![call_span] };
+    let attributes = attributes.into_iter().map(|(key, value)| to_key_value(key, value)).collect();
+    let request_span = Span { attributes, ..new_child_span(&call_span, name) };
+
+    let mut stage_spans = Vec::new();
+    let mut stage_start_nanos = start_nanos;
     for stage in trace.stages {
-        let span = child(&request, &stage.kind().as_str_name().to_lowercase());
-        all.push(Span {
-            start_time_unix_nano: time,
-            end_time_unix_nano: time + stage.micros * 1000,
+        let span = new_child_span(&request_span, &stage.kind().as_str_name().to_lowercase());
+        stage_spans.push(Span {
+            start_time_unix_nano: stage_start_nanos,
+            end_time_unix_nano: stage_start_nanos + stage.micros * 1000,
             ..span
         });
-        time += stage.micros * 1000;
+        stage_start_nanos += stage.micros * 1000;
     }
-    [call, request].into_iter().chain(all).collect()
+    [call_span, request_span].into_iter().chain(stage_spans).collect()
 }
 
-fn attribute((name, value): (&str, Attribute)) -> KeyValue {
+fn to_key_value(name: &str, value: Attribute) -> KeyValue {
     let value = match value {
         Attribute::Text(text) => Value::StringValue(text),
         Attribute::Number(number) => Value::IntValue(number),

@@ -1,4 +1,4 @@
-//! Counts the failed steps of a thread, and logs some of them.
+//! Counts the failures of an archive thread, and logs them at a limited rate.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -7,47 +7,52 @@ use std::time::{Duration, Instant};
 use mainstay_events::Events;
 use mainstay_member_runtime::{ArchiveLink, Handle};
 
-/// Time between a failed step and the next one.
+/// Delay before a failed step is retried.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two log lines of one thread about failed steps.
+/// Minimum time between two warnings from the same reporter.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
-pub(super) struct Failures {
-    /// Has the counter.
+pub(super) struct FailureReporter {
+    /// Holds the error counter. `None` before the member has started.
     link: Option<Arc<ArchiveLink>>,
     events: Events,
     message: &'static str,
-    logged: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
-impl Failures {
-    /// Only logs failures, for work that precedes the member's startup.
-    pub(super) fn new(message: &'static str) -> Failures {
-        Failures { link: None, events: Events::default(), message, logged: None }
+impl FailureReporter {
+    /// Creates a reporter that only logs, for use before the member has started.
+    pub(super) fn new(message: &'static str) -> FailureReporter {
+        FailureReporter { link: None, events: Events::default(), message, logged_at: None }
     }
 
-    /// Also counts failures in the member's metrics, and records them as events.
-    pub(super) fn of_member(handle: &Handle, message: &'static str) -> Failures {
+    /// Creates a reporter that also updates the member's metrics and records events.
+    pub(super) fn for_member(handle: &Handle, message: &'static str) -> FailureReporter {
         let options = handle.options();
-        Failures {
+        FailureReporter {
             link: options.archive.clone(),
             events: options.events.clone(),
             message,
-            logged: None,
+            logged_at: None,
         }
     }
 
-    pub(super) fn note<T>(&mut self, step: Result<T, impl Display>) -> Option<T> {
-        step.map_err(|error| self.add(&error)).ok()
+    /// Like [`Result::ok`], but reports the error.
+    pub(super) fn ok_or_report<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+        if let Err(error) = &result {
+            self.report(error);
+        }
+        result.ok()
     }
 
-    pub(super) fn add(&mut self, error: &dyn Display) {
+    pub(super) fn report(&mut self, error: &dyn Display) {
         if let Some(link) = &self.link {
             link.stats.errors.inc();
         }
-        if self.logged.is_none_or(|logged| logged.elapsed() >= WARNING_INTERVAL) {
-            self.logged = Some(Instant::now());
+
+        if self.logged_at.is_none_or(|logged_at| logged_at.elapsed() >= WARNING_INTERVAL) {
+            self.logged_at = Some(Instant::now());
             let message = self.message;
             mainstay_events::emit!(self.events, Archive, warn, error = %error, "{message}");
         }

@@ -1,26 +1,35 @@
-//! Files with one random number, which outlives a crash.
+//! Stores a single number in a file so that it survives a crash.
 
 use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
 
-/// Returns the number, or `None` without the file.
+/// Returns the stored number, or `None` if the file does not exist.
 pub(super) fn read(path: &Path) -> anyhow::Result<Option<u64>> {
-    match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => {
-            let number = text.with_context(|| path.display().to_string())?.trim().parse();
-            number.map(Some).with_context(|| format!("{} is damaged: remove it", path.display()))
-        }
-    }
+    let contents = match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.with_context(|| path.display().to_string())?,
+    };
+
+    let number = contents
+        .trim()
+        .parse()
+        .with_context(|| format!("{} is damaged: remove it", path.display()))?;
+    Ok(Some(number))
 }
 
-/// Replaces the file in one step, and makes it and its directory durable.
+/// Replaces the file atomically, and makes both it and its directory durable.
 pub(super) fn write(path: &Path, number: u64) -> io::Result<()> {
-    let mut file = mainstay_env_os::create_private_file(&path.with_extension("new"))?;
+    let temp_path = path.with_extension("new");
+    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
-    std::fs::rename(path.with_extension("new"), path)?;
-    path.ancestors().skip(1).take(2).try_for_each(mainstay_env_os::sync_directory)
+    std::fs::rename(temp_path, path)?;
+
+    // The directory itself may be new, so sync its parent as well.
+    for directory in path.ancestors().skip(1).take(2) {
+        mainstay_env_os::sync_directory(directory)?;
+    }
+    Ok(())
 }

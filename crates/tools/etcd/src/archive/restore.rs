@@ -1,4 +1,4 @@
-//! Makes a lone member from the archive, in a data directory without a log.
+//! Restores a single-member cluster from the archive into a data directory that has no WAL.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,147 +18,181 @@ use mainstay_snapshot_file::{InitialMembers, Restore};
 use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
-use super::failures::{Failures, RETRY_INTERVAL};
+use super::failures::{FailureReporter, RETRY_INTERVAL};
 use super::number_file;
-use crate::options::texts;
+use crate::options::url_strings;
 
-/// File with the [`cluster_number`] of a restore that has begun.
-const CLUSTER_FILE: &str = "cluster";
+/// The file that holds the random suffix of the cluster token while a restore is in progress.
+const TOKEN_SUFFIX_FILE: &str = "cluster";
 
-/// Creates the directory for the files of `--archive-restore` and `--archive-follow`.
-pub(super) fn directory(config: &Config) -> anyhow::Result<PathBuf> {
+/// Creates the working directory for `--archive-restore` and `--archive-follow`.
+pub(super) fn create_work_dir(config: &Config) -> anyhow::Result<PathBuf> {
     let path = config.data_dir.join(DIRECTORY);
-    let made = mainstay_env_os::create_private_directory(&path);
-    made.with_context(|| format!("{} cannot be created", path.display())).map(|()| path)
+    mainstay_env_os::create_private_directory(&path)
+        .with_context(|| format!("{} cannot be created", path.display()))?;
+    Ok(path)
 }
 
-/// Refuses flags that describe more than one member.
+/// Checks that the flags describe a new cluster with a single member.
 pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
-    let own = format!("{}=", config.name);
+    let name_prefix = format!("{}=", config.name);
     ensure!(
         config.initial_cluster_state == ClusterState::New
-            && config.initial_cluster.split(',').all(|member| member.starts_with(&own)),
+            && config.initial_cluster.split(',').all(|member| member.starts_with(&name_prefix)),
         "--archive-restore and --archive-follow create a new single-member cluster: remove other \
          members from --initial-cluster, and do not set --initial-cluster-state=existing"
     );
     Ok(())
 }
 
-/// Restores the newest state, unless the archive is empty. Waits while store or keys are away,
-/// and while another member writes the archive.
-pub(super) fn newest(
+/// Restores the latest state, unless the archive is empty. Waits while the store or the
+/// encryption keys are unavailable, and while another member is writing to the archive.
+pub(super) fn restore_latest(
     archive: &Archive,
     config: &Config,
-    (how, interval): (ArchiveRestore, Duration),
+    mode: ArchiveRestore,
+    interval: Duration,
 ) -> anyhow::Result<()> {
-    let (disk, silent): (Arc<dyn Disk>, Progress) = (Arc::new(OsDisk), Arc::new(|_, _| {}));
-    let path = directory(config)?.join("db");
-    let replay = || {
-        let Some((timeline, highest)) = newest_at_rest(archive, interval + SILENCE)? else {
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+    let ignore_progress: Progress = Arc::new(|_, _| {});
+    let db_path = create_work_dir(config)?.join("db");
+    let try_replay = || {
+        let Some((timeline, highest_revision)) =
+            wait_for_inactive_timeline(archive, interval + SILENCE)?
+        else {
             return Ok(None);
         };
         tracing::info!("restoring from the archive: {}", timeline.describe());
         let mut replay =
-            Replay::begin(archive, &timeline, Target::Latest, (&disk, &path), &silent)?;
-        replay.run(Target::Latest, &mut |_, _| {}).map(|()| Some((replay, highest)))
+            Replay::begin(archive, &timeline, Target::Latest, (&disk, &db_path), &ignore_progress)?;
+        replay.run(Target::Latest, &mut |_, _| {})?;
+        Ok(Some((replay, highest_revision)))
     };
-    let mut failures = Failures::new("waiting to restore from the archive");
-    let replayed = loop {
-        match replay() {
+
+    let mut failures = FailureReporter::new("waiting to restore from the archive");
+    let result = loop {
+        match try_replay() {
             Err(ReplayError::Archive(
                 error @ (ArchiveError::Store { .. } | ArchiveError::Keys(_)),
-            )) if !error.is_lasting() => failures.add(&error),
-            replayed => break replayed,
+            )) if !error.is_lasting() => failures.report(&error),
+            result => break result,
         }
         std::thread::sleep(RETRY_INTERVAL);
     };
+
     let advice = "choose a state with etcdctl archive export, and restore that file";
-    let replayed =
-        replayed.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
-    let Some((replay, highest)) = replayed else {
-        ensure!(how == ArchiveRestore::IfEmpty, "--archive-restore=required: the archive is empty");
+    let restored_state =
+        result.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
+    let Some((replay, highest_revision)) = restored_state else {
+        ensure!(
+            mode == ArchiveRestore::IfEmpty,
+            "--archive-restore=required: the archive is empty"
+        );
         tracing::info!("the archive is empty, so this member bootstraps a cluster");
         return Ok(());
     };
-    let count = replay.machine().membership().members().count();
+
+    let member_count = replay.machine().membership().members().count();
     ensure!(
-        count == 1,
-        "--archive-restore: the archived cluster has {count} members, and the others may still be \
-         running: add this member to them, or {advice}"
+        member_count == 1,
+        "--archive-restore: the archived cluster has {member_count} members, and the others may \
+         still be running: add this member to them, or {advice}"
     );
-    make_member(replay, highest, config).map(drop)
+    create_member(replay, highest_revision, config).map(drop)
 }
 
-/// Returns the result of [`choose_newest`], once its member has stopped or has been silent for a while.
-fn newest_at_rest(
+/// Returns the result of [`choose_newest`] once the timeline's writer has stopped, or has
+/// written nothing for `quiet_period`.
+fn wait_for_inactive_timeline(
     archive: &Archive,
-    silence: Duration,
+    quiet_period: Duration,
 ) -> Result<Option<(Timeline, i64)>, ReplayError> {
-    let mut waits = Failures::new("waiting for another member to stop writing the archive");
-    let mut watched = None;
+    let mut wait_reporter =
+        FailureReporter::new("waiting for another member to stop writing the archive");
+    let mut previous_end = None;
+    let mut unchanged_since = Instant::now();
     loop {
-        let Some((timeline, highest)) = choose_newest(archive)? else { return Ok(None) };
-        let end = (timeline.listing.number, timeline.last.bound);
-        watched.take_if(|(before, _)| *before != end);
-        let since = watched.get_or_insert_with(|| (end, Instant::now())).1;
-        if timeline.has_stopped() || since.elapsed() >= silence {
-            return Ok(Some((timeline, highest)));
+        let Some((timeline, highest_revision)) = choose_newest(archive)? else { return Ok(None) };
+        let current_end = Some((timeline.listing.number, timeline.last.bound));
+        if current_end != previous_end {
+            previous_end = current_end;
+            unchanged_since = Instant::now();
         }
-        waits.add(&timeline.describe());
+        if timeline.has_stopped() || unchanged_since.elapsed() >= quiet_period {
+            return Ok(Some((timeline, highest_revision)));
+        }
+
+        wait_reporter.report(&timeline.describe());
         std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// Turns a replayed state into the only member of a new cluster. Returns a sentence about it.
-pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyhow::Result<String> {
-    let urls = texts(&config.initial_advertise_peer_urls);
-    let token = format!("{}-{:x}", config.initial_cluster_token, cluster_number(config)?);
-    let members =
-        InitialMembers::new(&BTreeMap::from([(config.name.clone(), urls)]), &token, &config.name)?;
-    let reached = replay.reached();
-    let revision = free_revision(highest, OsClock::new().wall());
-    let db = replay.close()?;
-    let wanted = Restore {
-        snapshot: &db,
+/// Turns a replayed state into the only member of a new cluster. Returns a summary for the user.
+pub(super) fn create_member(
+    replay: Replay,
+    highest_revision: i64,
+    config: &Config,
+) -> anyhow::Result<String> {
+    let peer_urls = url_strings(&config.initial_advertise_peer_urls);
+    let token =
+        format!("{}-{:x}", config.initial_cluster_token, load_or_create_token_suffix(config)?);
+    let members = InitialMembers::new(
+        &BTreeMap::from([(config.name.clone(), peer_urls)]),
+        &token,
+        &config.name,
+    )?;
+
+    let restore_point = replay.reached();
+    let min_revision = free_revision(highest_revision, OsClock::new().wall());
+    let db_path = replay.close()?;
+    let restore_options = Restore {
+        snapshot: &db_path,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         initial_members: &members,
         skip_hash_check: true,
         bump_revision: 0,
-        revision_min: revision,
+        revision_min: min_revision,
         drop_alarms: true,
         target_version: None,
         wal: WalOptions::default(),
     };
-    mainstay_snapshot_file::restore(&(Arc::new(OsDisk) as Arc<dyn Disk>), &wanted, &mut |_| {})?;
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+    mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?;
     remove_replay(config);
-    let old = reached.revision;
-    let time = format_time(reached.time);
-    let text = format!("restored revision {old} of {time}; new revisions begin after {revision}");
-    tracing::info!("{text}");
-    Ok(text)
+
+    let restored_revision = restore_point.revision;
+    let time = format_time(restore_point.time);
+    let summary = format!(
+        "restored revision {restored_revision} of {time}; new revisions begin after {min_revision}"
+    );
+    tracing::info!("{summary}");
+    Ok(summary)
 }
 
-/// Returns the random part of the new cluster's token, which keeps old members away. A restore
-/// that is repeated after a crash needs the same ids, to recognize its log in `--wal-dir`.
-fn cluster_number(config: &Config) -> anyhow::Result<u64> {
-    let path = directory(config)?.join(CLUSTER_FILE);
-    let number = number_file::read(&path)?.unwrap_or_else(|| OsRng::new().next_u64());
-    number_file::write(&path, number).with_context(|| path.display().to_string())?;
-    Ok(number)
+/// Returns the random suffix of the new cluster token, which locks out members of the old cluster.
+///
+/// The suffix is persisted because a restore that is retried after a crash must derive the same
+/// IDs in order to recognize its WAL in `--wal-dir`.
+fn load_or_create_token_suffix(config: &Config) -> anyhow::Result<u64> {
+    let path = create_work_dir(config)?.join(TOKEN_SUFFIX_FILE);
+    let suffix = number_file::read(&path)?.unwrap_or_else(|| OsRng::new().next_u64());
+    number_file::write(&path, suffix).with_context(|| path.display().to_string())?;
+    Ok(suffix)
 }
 
-/// Returns whether a restore has ended before it has named the directory of the member.
+/// Returns whether a restore was interrupted before it moved the member directory into place.
 pub(super) fn is_interrupted(config: &Config) -> bool {
-    config.data_dir.join(DIRECTORY).join(CLUSTER_FILE).exists()
+    config.data_dir.join(DIRECTORY).join(TOKEN_SUFFIX_FILE).exists()
         && !DataDir::new(&config.data_dir).snap.exists()
 }
 
-/// Removes the files of a replay from a data directory that has a member.
+/// Removes the working files of a replay, which are obsolete once the member exists.
 pub(super) fn remove_replay(config: &Config) {
-    for name in ["place", "place.new", "db", "db.new", CLUSTER_FILE, mainstay_cli::standby::SOCKET]
+    for name in
+        ["place", "place.new", "db", "db.new", TOKEN_SUFFIX_FILE, mainstay_cli::standby::SOCKET]
     {
-        // They only take room, and mostly do not exist.
+        // Errors are harmless: the files usually do not exist, and only waste space if they do.
         let _ = std::fs::remove_file(config.data_dir.join(DIRECTORY).join(name));
     }
 }

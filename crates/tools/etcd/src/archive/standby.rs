@@ -1,7 +1,7 @@
 //! `--archive-follow`: follows an archive until `etcdctl archive promote`.
 //!
-//! A standby has no raft, no log and no listener for clients or peers, because its db names the
-//! members of the real cluster. It only serves its metrics.
+//! A standby runs no Raft node, has no WAL and accepts no clients or peers, because its database
+//! still lists the members of the source cluster. It serves only its metrics.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -24,17 +24,17 @@ use mainstay_metrics::Table;
 use mainstay_types::url::Scheme;
 use tokio::net::TcpListener;
 
-use super::failures::Failures;
+use super::failures::FailureReporter;
 use super::restore;
 
-/// Time beyond `--archive-interval` in which the last objects of a stopped cluster arrive.
-const LAST_OBJECTS: Duration = Duration::from_secs(4);
-/// Time for one scrape, and for the byte of a request.
+/// Extra time, on top of `--archive-interval`, for a stopped cluster's last objects to arrive.
+const FINAL_UPLOAD_GRACE: Duration = Duration::from_secs(4);
+/// Timeout for serving a metrics scrape, and for reading a promote request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 mainstay_metrics::declare! {
     /// Metrics of a standby.
-    struct Stats {
+    struct StandbyStats {
         /// Number of the timeline that the standby follows; 0 until it has loaded a base.
         timeline: Gauge = "mainstay_standby_timeline",
         /// Current revision of the standby.
@@ -49,92 +49,107 @@ mainstay_metrics::declare! {
     others {}
 }
 
-/// Returns when the data directory has a member.
+/// Runs the standby until it is promoted, at which point the data directory contains a member.
 pub(super) async fn run(
     archive: Archive,
     config: &Config,
     interval: Duration,
     clock: Arc<dyn Clock>,
 ) -> anyhow::Result<()> {
-    let stats = Arc::<Stats>::default();
+    let stats = Arc::<StandbyStats>::default();
     let mut listeners = tokio::task::JoinSet::new();
     for url in &config.listen_metrics_urls {
         if url.scheme() == Scheme::Http {
-            let listener =
-                TcpListener::bind((url.host().trim_matches(['[', ']']), url.port())).await;
-            listeners.spawn(serve(
-                listener.with_context(|| url.as_str().to_owned())?,
-                Arc::clone(&stats),
-            ));
+            let host = url.host().trim_matches(['[', ']']);
+            let listener = TcpListener::bind((host, url.port()))
+                .await
+                .with_context(|| url.as_str().to_owned())?;
+            listeners.spawn(serve_metrics(listener, Arc::clone(&stats)));
         } else {
             tracing::warn!(url = url.as_str(), "a standby serves metrics only over plain HTTP");
         }
     }
+
     let config = config.clone();
-    let follow = move || follow(archive, &config, interval, &clock, &stats);
-    let followed = tokio::task::spawn_blocking(follow).await?;
+    let result = tokio::task::spawn_blocking(move || {
+        follow_until_promoted(archive, &config, interval, &clock, &stats)
+    })
+    .await?;
     listeners.shutdown().await;
-    followed
+    result
 }
 
-fn follow(
+fn follow_until_promoted(
     archive: Archive,
     config: &Config,
     interval: Duration,
     clock: &Arc<dyn Clock>,
-    stats: &Stats,
+    stats: &StandbyStats,
 ) -> anyhow::Result<()> {
-    let path = restore::directory(config)?;
-    let directory = File::open(&path)?;
+    let work_dir = restore::create_work_dir(config)?;
+    let directory = File::open(&work_dir)?;
     ensure!(
         directory.try_lock().is_ok(),
         "another standby is running in {}",
         config.data_dir.display()
     );
-    // An earlier process may have left the socket. Binding reports one that is still there.
-    let _ = std::fs::remove_file(path.join(SOCKET));
-    let listener =
-        UnixListener::bind(socket_in(&directory)).with_context(|| path.display().to_string())?;
+
+    // Remove any stale socket. If that fails, `bind` reports the problem.
+    let _ = std::fs::remove_file(work_dir.join(SOCKET));
+    let listener = UnixListener::bind(socket_in(&directory))
+        .with_context(|| work_dir.display().to_string())?;
     listener.set_nonblocking(true)?;
-    let mut standby = Standby::new(archive, (Arc::new(OsDisk), Arc::clone(clock)), &path);
+
+    let mut standby = Standby::new(archive, (Arc::new(OsDisk), Arc::clone(clock)), &work_dir);
     tracing::info!("following the archive as a standby");
-    // Only systemd has a use for it, and says so itself.
+    // This has an effect only under systemd.
     mainstay_logging::notify_ready();
-    let mut failures = Failures::new("failed to follow the archive");
-    let mut request = None;
+
+    let mut failures = FailureReporter::new("failed to follow the archive");
+    let mut pending_request = None;
     let mut socket = loop {
-        if request.is_none()
-            && let Ok(new) = Request::accept(&listener, clock.now())
+        if pending_request.is_none()
+            && let Ok(request) = PromoteRequest::accept(&listener, clock.now())
         {
             standby.survey_soon();
-            request = Some(new);
+            pending_request = Some(request);
         }
+
         let failure = standby.step().err();
-        report(&standby, stats);
+        update_metrics(&standby, stats);
         if let Some(error) = &failure {
             stats.errors.inc();
-            failures.add(error);
+            failures.report(error);
         }
-        if let Some(mut asked) = request.take().filter(Request::is_awaited) {
-            match asked.is_due(&standby, failure, (clock.now(), interval)) {
-                Ok(true) => break asked.socket,
-                Ok(false) => request = Some(asked),
-                Err(why) => drop(write!(asked.socket, "{why}")),
+
+        if let Some(mut request) =
+            pending_request.take().filter(PromoteRequest::is_client_connected)
+        {
+            match request.can_proceed(&standby, failure, clock.now(), interval) {
+                Ok(true) => break request.socket,
+                Ok(false) => pending_request = Some(request),
+                Err(reason) => {
+                    // The client may have disconnected in the meantime.
+                    let _ = write!(request.socket, "{reason}");
+                }
             }
         }
+
         std::thread::sleep(interval.min(Duration::from_secs(1)));
     };
-    let (replay, highest) = standby.into_replay().context("the standby has no database")?;
-    let made = restore::make_member(replay, highest, config);
-    // The log has the result too.
-    let _ = match &made {
-        Ok(text) => write!(socket, "{DONE}{text}"),
+
+    let (replay, highest_revision) =
+        standby.into_replay().context("the standby has no database")?;
+    let result = restore::create_member(replay, highest_revision, config);
+    // A failed write is harmless, because the result is also logged.
+    let _ = match &result {
+        Ok(summary) => write!(socket, "{DONE}{summary}"),
         Err(error) => write!(socket, "{error:#}"),
     };
-    made.map(drop)
+    result.map(drop)
 }
 
-fn report(standby: &Standby, stats: &Stats) {
+fn update_metrics(standby: &Standby, stats: &StandbyStats) {
     stats.conflict.set(standby.has_conflict().into());
     if let Some(replay) = standby.replay() {
         stats.timeline.set(replay.timeline().into());
@@ -143,44 +158,45 @@ fn report(standby: &Standby, stats: &Stats) {
     }
 }
 
-/// A running `etcdctl archive promote`.
-struct Request {
+/// A pending request from `etcdctl archive promote`.
+struct PromoteRequest {
     socket: UnixStream,
     is_forced: bool,
-    since: Duration,
+    received_at: Duration,
 }
 
-impl Request {
-    fn accept(listener: &UnixListener, since: Duration) -> io::Result<Request> {
-        let mut socket = listener.accept()?.0;
-        let mut byte = [0];
+impl PromoteRequest {
+    fn accept(listener: &UnixListener, received_at: Duration) -> io::Result<PromoteRequest> {
+        let (mut socket, _) = listener.accept()?;
+        let mut mode_byte = [0];
         socket.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
-        socket.read_exact(&mut byte)?;
+        socket.read_exact(&mut mode_byte)?;
         socket.set_nonblocking(true)?;
-        Ok(Request { socket, is_forced: byte == [FORCE], since })
+        Ok(PromoteRequest { socket, is_forced: mode_byte == [FORCE], received_at })
     }
 
     /// Returns false if the user has interrupted the command.
-    fn is_awaited(&self) -> bool {
+    fn is_client_connected(&self) -> bool {
         (&self.socket).read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Returns whether the promotion begins now, or why it is refused.
-    fn is_due(
+    /// Returns `true` if the standby can be promoted now, and `false` if the archive has not been
+    /// quiet for long enough. An error explains why the request is rejected.
+    fn can_proceed(
         &self,
         standby: &Standby,
         failure: Option<mainstay_archive::ReplayError>,
-        (now, interval): (Duration, Duration),
+        now: Duration,
+        interval: Duration,
     ) -> anyhow::Result<bool> {
         let Some(replay) = standby.replay() else {
-            return Err(anyhow!(
-                "the standby has no data yet: {}",
-                failure.context("no base is loaded")?
-            ));
+            let cause = failure.context("no base is loaded")?;
+            return Err(anyhow!("the standby has no data yet: {cause}"));
         };
         if self.is_forced {
             return Ok(true);
         }
+
         let advice = format!(
             "--force promotes revision {} anyway, without any later writes",
             replay.reached().revision
@@ -193,15 +209,15 @@ impl Request {
             "another timeline may have later writes, see archive status; {advice}"
         );
         ensure!(
-            standby.last_arrival() <= self.since + interval + LAST_OBJECTS,
+            standby.last_arrival() <= self.received_at + interval + FINAL_UPLOAD_GRACE,
             "the archive is still growing: stop the old cluster first; {advice}"
         );
         Ok(now >= standby.last_arrival() + interval + SILENCE)
     }
 }
 
-/// Serves `/metrics`, and the probes of a kubelet. A standby is live, and never ready.
-async fn serve(listener: TcpListener, stats: Arc<Stats>) {
+/// Serves `/metrics` and the kubelet's probes. A standby is always live but never ready.
+async fn serve_metrics(listener: TcpListener, stats: Arc<StandbyStats>) {
     let respond = |request: hyper::Request<_>| {
         let mut response = Response::new(String::new());
         match request.uri().path() {
@@ -215,15 +231,17 @@ async fn serve(listener: TcpListener, stats: Arc<Stats>) {
         }
         std::future::ready(Ok::<_, Infallible>(response))
     };
+
     loop {
         let Ok((socket, _)) = listener.accept().await else {
             tokio::time::sleep(CONNECTION_TIMEOUT).await;
             continue;
         };
-        let mut http = http1::Builder::new();
+
+        let mut builder = http1::Builder::new();
         let connection =
-            http.keep_alive(false).serve_connection(TokioIo::new(socket), service_fn(respond));
-        // A scraper that fails sees that itself.
+            builder.keep_alive(false).serve_connection(TokioIo::new(socket), service_fn(respond));
+        // The client notices a failed scrape, so there is no need to log it.
         let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
     }
 }

@@ -1,5 +1,7 @@
-//! The threads `archive`, `archive-keeper` and `archive-reads`. They are never joined, because a
-//! store may hang. After a panic a thread begins anew, as after a restart.
+//! The `archive`, `archive-keeper` and `archive-reads` threads.
+//!
+//! They are never joined, because a request to the store may hang. After a panic, a thread starts
+//! over as if the member had restarted.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
@@ -13,171 +15,189 @@ use mainstay_env::{Clock, Disk};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, contain};
 use mainstay_member_runtime::{ArchiveLink, Handle};
 
-use super::failures::{Failures, RETRY_INTERVAL};
+use super::failures::{FailureReporter, RETRY_INTERVAL};
 
-/// Longest time between two steps of the archiver.
+/// Maximum time between two steps of an active archiver.
 const STEP_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Time between two linearizable reads, which is the precision of the restorable time.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two steps of the keeper.
+/// Time between two steps of the [`Keeper`], which writes base snapshots and prunes the archive.
 const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two looks while the first base is awaited.
-const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(20);
-/// Time in which a lone member that stops archives the rest.
-const FINISH_TIMEOUT_ALONE: Duration = Duration::from_secs(5);
-/// The same for one of several members, of which another may continue.
+/// Polling interval while waiting for the first base snapshot.
+const FIRST_BASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the only member of a cluster may spend archiving its remaining entries at shutdown.
+const FINISH_TIMEOUT_SINGLE_MEMBER: Duration = Duration::from_secs(5);
+/// The shutdown timeout in a larger cluster, where another member can take over archiving.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Threads {
-    /// Dropping it stops the archiver.
-    stop: Sender<()>,
-    /// Gets whether the archiver has ended with everything archived.
-    ended: Receiver<bool>,
+pub(super) struct ArchiveThreads {
+    /// Dropping this sender stops the archiver.
+    stop_tx: Sender<()>,
+    /// When the archiver exits, receives whether it archived every entry.
+    result_rx: Receiver<bool>,
     handle: Handle,
     link: Arc<ArchiveLink>,
 }
 
-impl Threads {
-    /// Starts the threads for a member that has published itself. `is_unserved` promises that the
-    /// member accepts no client before [`Threads::first_base`].
+impl ArchiveThreads {
+    /// Starts the threads for a member that has published its attributes to the cluster.
+    ///
+    /// By setting `is_unserved`, the caller guarantees that the member accepts no clients until
+    /// [`Self::wait_for_first_base`] has returned.
     pub(super) fn start(
         archive: &Archive,
         config: &ArchiveConfig,
         handle: &Handle,
         is_unserved: bool,
-    ) -> anyhow::Result<Threads> {
-        let link = handle.options().archive.clone();
-        let (link, (member, settings)) = link
-            .zip(handle.for_archive(config.interval, config.retention))
+    ) -> anyhow::Result<ArchiveThreads> {
+        let link = handle.options().archive.clone().context("the member has no archive")?;
+        let (member, settings) = handle
+            .for_archive(config.interval, config.retention)
             .context("the member has no archive")?;
-        let (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>) =
-            (Arc::new(OsDisk), Arc::new(OsClock::new()));
+        let clock: Arc<dyn Clock> = Arc::new(OsClock::new());
+        let failures = FailureReporter::for_member(handle, "failed to write the archive");
+        // The archiver holds the only lasting strong reference, so the other threads exit with it.
         let position = Arc::new(ArcSwapOption::empty());
-        let (stop, stopped) = mpsc::channel();
-        let (result, ended) = mpsc::channel();
-        let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
-        let staging = handle.options().layout().archive_base();
-        let log_failures = Failures::of_member(handle, "failed to write the archive");
-        let keeper_failures = Failures::of_member(
-            handle,
-            "failed to write a base of the archive, or to maintain the archive",
-        );
-        let shared = || (archive.clone(), Arc::clone(&member), Arc::clone(&clock));
-        let seen = Arc::downgrade(&position);
-        let (_, reader, wall) = shared();
-        spawn("archive-reads", &link, log_failures.clone(), move |link| {
-            confirm(&*reader, &*wall, link, &seen)
+
+        spawn_supervised("archive-reads", &link, failures.clone(), {
+            let member = Arc::clone(&member);
+            let clock = Arc::clone(&clock);
+            let position = Arc::downgrade(&position);
+            move |link| run_linearizable_reads(&*member, &*clock, link, &position)
         })?;
-        let seen = Arc::downgrade(&position);
-        let (store, source, time) = shared();
-        spawn("archive-keeper", &link, log_failures.clone(), move |link| {
-            let place = (Arc::clone(&disk), Arc::clone(&time));
-            let keeper =
-                Keeper::new(store.clone(), source.clone(), place, settings, staging.clone());
-            keep(keeper, link, keeper_failures.clone(), &seen);
+
+        spawn_supervised("archive-keeper", &link, failures.clone(), {
+            let archive = archive.clone();
+            let member = Arc::clone(&member);
+            let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+            let clock = Arc::clone(&clock);
+            let position = Arc::downgrade(&position);
+            let staging_path = handle.options().layout().archive_base();
+            let keeper_failures = FailureReporter::for_member(
+                handle,
+                "failed to write a base of the archive, or to maintain the archive",
+            );
+            move |link| {
+                let keeper = Keeper::new(
+                    archive.clone(),
+                    member.clone(),
+                    (Arc::clone(&disk), Arc::clone(&clock)),
+                    settings,
+                    staging_path.clone(),
+                );
+                run_keeper(keeper, link, keeper_failures.clone(), &position);
+            }
         })?;
-        let (store, source, time) = shared();
-        spawn("archive", &link, log_failures.clone(), move |link| {
+
+        let (stop_tx, stop_rx) = mpsc::channel();
+        let (result_tx, result_rx) = mpsc::channel();
+        let step_interval = (config.interval / 10).min(STEP_INTERVAL_MAX);
+        let archive = archive.clone();
+        spawn_supervised("archive", &link, failures.clone(), move |link| {
             let rng = &mut OsRng::new();
             let mut archiver =
-                Archiver::new(store.clone(), source.clone(), time.clone(), settings, rng);
+                Archiver::new(archive.clone(), member.clone(), clock.clone(), settings, rng);
             archiver.is_unserved = is_unserved;
-            // Nobody waits after the timeout.
-            let _ = result.send(write(
-                archiver,
-                link,
-                log_failures.clone(),
-                &position,
-                pause,
-                &stopped,
-            ));
+
+            let is_complete =
+                run_archiver(archiver, link, failures.clone(), &position, step_interval, &stop_rx);
+            // The receiver is gone if `finish` has timed out.
+            let _ = result_tx.send(is_complete);
         })?;
-        Ok(Threads { stop, ended, handle: handle.clone(), link })
+
+        Ok(ArchiveThreads { stop_tx, result_rx, handle: handle.clone(), link })
     }
 
-    /// Waits until the timeline has a base, for at most `patience`, and no longer than to a failure.
-    /// Without `patience`, waits for ever.
-    pub(super) async fn first_base(&self, patience: Option<Duration>) {
-        let begun = Instant::now();
+    /// Waits until the timeline has a base snapshot. With a `timeout`, gives up when it expires or
+    /// archiving fails. Without one, waits indefinitely.
+    pub(super) async fn wait_for_first_base(&self, timeout: Option<Duration>) {
+        let start = Instant::now();
         let stats = &self.link.stats;
-        let gives_up = || patience.is_some_and(|it| begun.elapsed() > it || stats.errors.get() > 0);
-        while stats.base.get() == 0 && !gives_up() {
-            tokio::time::sleep(FIRST_BASE_INTERVAL).await;
+        let should_give_up =
+            || timeout.is_some_and(|timeout| start.elapsed() > timeout || stats.errors.get() > 0);
+        while stats.base.get() == 0 && !should_give_up() {
+            tokio::time::sleep(FIRST_BASE_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits a bounded time for the archive to get the rest.
+    /// Stops the archiver, and waits a limited time for it to write the remaining entries.
     pub(super) fn finish(self) {
-        drop(self.stop);
-        let is_alone = self.handle.membership().members().count() == 1;
-        let timeout = if is_alone { FINISH_TIMEOUT_ALONE } else { FINISH_TIMEOUT };
-        if self.ended.recv_timeout(timeout) != Ok(true) {
+        drop(self.stop_tx);
+        let is_single_member = self.handle.membership().members().count() == 1;
+        let timeout = if is_single_member { FINISH_TIMEOUT_SINGLE_MEMBER } else { FINISH_TIMEOUT };
+        if self.result_rx.recv_timeout(timeout) != Ok(true) {
             tracing::warn!("the archive may lack the last entries until a member runs again");
         }
     }
 }
 
-/// Starts a thread that runs `work`, and again after each panic.
-fn spawn(
+/// Spawns a thread that runs `work` and restarts it after each panic.
+fn spawn_supervised(
     name: &'static str,
     link: &Arc<ArchiveLink>,
-    mut failures: Failures,
+    mut failures: FailureReporter,
     work: impl Fn(&Arc<ArchiveLink>) + Send + 'static,
 ) -> std::io::Result<()> {
     let link = Arc::clone(link);
-    let run = move || {
-        while failures.note(contain(name, || work(&link))).is_none() {
+    let supervise = move || {
+        while failures.ok_or_report(contain(name, || work(&link))).is_none() {
             std::thread::sleep(RETRY_INTERVAL);
         }
     };
-    std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
+    std::thread::Builder::new().name(name.into()).spawn(supervise).map(drop)
 }
 
-/// Notes up to which time this member has every acknowledged write, until the archiver has ended.
-/// A member that is cut off, or is catching up, applies entries long after their time.
-fn confirm(
+/// Uses linearizable reads to record the time up to which this member has applied every
+/// acknowledged write. Runs until the archiver exits.
+///
+/// The clock alone is not enough, because a member that is partitioned or catching up applies
+/// entries long after they were acknowledged.
+fn run_linearizable_reads(
     member: &dyn Member,
     clock: &dyn Clock,
     link: &ArchiveLink,
     position: &Weak<ArcSwapOption<Position>>,
 ) {
     while position.strong_count() > 0 {
-        let begun = clock.wall();
+        let read_start = clock.wall();
         if member.catch_up().is_ok() {
-            link.confirm(begun);
+            link.confirm(read_start);
         }
         std::thread::sleep(READ_INTERVAL);
     }
 }
 
 /// Runs the archiver until it is stopped, and returns whether it has archived everything.
-fn write(
+fn run_archiver(
     mut archiver: Archiver,
     link: &Arc<ArchiveLink>,
-    mut failures: Failures,
+    mut failures: FailureReporter,
     position: &ArcSwapOption<Position>,
-    pause: Duration,
-    stopped: &Receiver<()>,
+    step_interval: Duration,
+    stop_rx: &Receiver<()>,
 ) -> bool {
-    let started = Instant::now();
+    let start = Instant::now();
     loop {
         archiver.is_unserved &= link.stats.base.get() == 0;
-        let step = archiver.step();
+        let step_result = archiver.step();
         link.update(&archiver);
         if position.load().as_deref() != archiver.position() {
             position.store(archiver.position().cloned().map(Arc::new));
         }
-        let pause = match failures.note(step) {
+
+        let pause = match failures.ok_or_report(step_result) {
             Some(true) => Duration::ZERO,
-            Some(false) if archiver.position().is_some() => pause,
-            Some(false) if started.elapsed() < RETRY_INTERVAL => STEP_INTERVAL_MAX,
+            Some(false) if archiver.position().is_some() => step_interval,
+            Some(false) if start.elapsed() < RETRY_INTERVAL => STEP_INTERVAL_MAX,
             Some(false) | None => RETRY_INTERVAL,
         };
-        if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+        if stop_rx.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
             break;
         }
     }
-    // Only the store and the own log may get better in time. The process ends at its timeout.
+
+    // Retry only while the store fails or the local log lags, since other errors are permanent.
+    // No deadline is needed here: the process exits when `ArchiveThreads::finish` times out.
     loop {
         match archiver.finish() {
             Ok(true) => return true,
@@ -187,17 +207,25 @@ fn write(
     }
 }
 
-/// Runs the keeper until the archiver has ended.
-fn keep(
+/// Runs the keeper until the archiver exits.
+fn run_keeper(
     mut keeper: Keeper,
     link: &Arc<ArchiveLink>,
-    mut failures: Failures,
+    mut failures: FailureReporter,
     position: &Weak<ArcSwapOption<Position>>,
 ) {
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
-        let step = position.map_or(Ok(()), |position| keeper.step(&position));
+        let step_result = match position {
+            Some(position) => keeper.step(&position),
+            None => Ok(()),
+        };
         link.update_bases(&keeper);
-        let pause = if link.stats.base.get() == 0 { FIRST_BASE_INTERVAL } else { KEEPER_INTERVAL };
-        std::thread::sleep(failures.note(step).map_or(RETRY_INTERVAL, |()| pause));
+
+        let pause = match failures.ok_or_report(step_result) {
+            Some(()) if link.stats.base.get() == 0 => FIRST_BASE_POLL_INTERVAL,
+            Some(()) => KEEPER_INTERVAL,
+            None => RETRY_INTERVAL,
+        };
+        std::thread::sleep(pause);
     }
 }

@@ -17,59 +17,60 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::targets::{Target, Targets};
+use super::targets::{Target, TargetSelector};
 
-/// Timeout of a dial, after which another member is tried.
+/// How long to wait for a connection before trying another member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the copy buffer for each direction of a connection.
 const COPY_BUFFER_BYTES: usize = 16 << 10;
-/// Pause after the system refused to accept a connection.
-const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept` call.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-struct Gateway {
-    targets: RefCell<Targets>,
+struct TcpProxy {
+    selector: RefCell<TargetSelector>,
     rng: RefCell<OsRng>,
     retry_delay: Duration,
 }
 
-/// Accepts connections and passes each one on to a member.
+/// Accepts connections and forwards each one to a member.
 pub(super) async fn run(
     listener: TcpListener,
     targets: Vec<Target>,
     retry_delay: Duration,
 ) -> Infallible {
-    let targets = RefCell::new(Targets::new(targets));
-    let gateway = Rc::new(Gateway { targets, rng: RefCell::default(), retry_delay });
+    let selector = RefCell::new(TargetSelector::new(targets));
+    let proxy = Rc::new(TcpProxy { selector, rng: RefCell::default(), retry_delay });
     let permits = Arc::new(Semaphore::new(connections_max()));
-    let accepting = async {
-        spawn_local(redial_unreachable(Rc::clone(&gateway)));
+
+    let accept_loop = async {
+        spawn_local(redial_unreachable(Rc::clone(&proxy)));
         loop {
-            // At the limit, connections wait in the system's queue. (The semaphore is never
-            // closed.)
+            // At the limit, new connections wait in the listen backlog. Acquiring a permit
+            // cannot fail, because the semaphore is never closed.
             let permit = connection_permit(&permits).await.ok();
             match listener.accept().await {
                 Ok((client, _)) => {
-                    let gateway = Rc::clone(&gateway);
+                    let proxy = Rc::clone(&proxy);
                     spawn_local(async move {
-                        gateway.forward(client).await;
+                        proxy.forward(client).await;
                         drop(permit);
                     });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(REFUSED_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     };
-    LocalSet::new().run_until(accepting).await
+    LocalSet::new().run_until(accept_loop).await
 }
 
-/// Maximum number of connections. Each one takes two descriptors.
+/// Returns the maximum number of connections. Each one uses two file descriptors.
 fn connections_max() -> usize {
-    let all = descriptor_limit();
-    let half = all.saturating_sub(RESERVED_FDS.min(all / 2)) / 2;
-    usize::try_from(half).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
+    let fd_limit = descriptor_limit();
+    let connection_limit = fd_limit.saturating_sub(RESERVED_FDS.min(fd_limit / 2)) / 2;
+    usize::try_from(connection_limit).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
 }
 
 /// Connects to a member.
@@ -78,12 +79,13 @@ pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
     TcpDialer::default().dial(host, port, deadline_after(DIAL_TIMEOUT)).await
 }
 
-impl Gateway {
+impl TcpProxy {
     /// Copies bytes until both ends have closed. Closes the connection when no member is reachable.
     async fn forward(&self, mut client: TcpStream) {
         set_tcp_options(&client, TCP_KEEPALIVE);
         let Some(mut member) = self.dial_member().await else { return };
-        // The client and the member see any error themselves.
+
+        // There is no need to log errors, because both ends observe them.
         let _ = copy_bidirectional_with_sizes(
             &mut client,
             &mut member,
@@ -93,15 +95,15 @@ impl Gateway {
         .await;
     }
 
-    /// Connects to the first member that answers, and marks the others as away.
+    /// Tries members until one accepts the connection, marking those that fail as unreachable.
     async fn dial_member(&self) -> Option<TcpStream> {
         loop {
-            let next = self.targets.borrow_mut().next(&mut *self.rng.borrow_mut())?;
-            let address = self.targets.borrow().all[next].address.clone();
+            let index = self.selector.borrow_mut().select(&mut *self.rng.borrow_mut())?;
+            let address = self.selector.borrow().targets[index].address.clone();
             match dial(&address).await {
                 Ok(socket) => return Some(socket),
                 Err(error) => {
-                    self.targets.borrow_mut().all[next].unreachable = true;
+                    self.selector.borrow_mut().targets[index].is_unreachable = true;
                     tracing::warn!(
                         address,
                         interval = %format_duration(self.retry_delay),
@@ -114,25 +116,27 @@ impl Gateway {
     }
 }
 
-/// Dials the members that are away at each retry interval, and marks those that answer as back.
-async fn redial_unreachable(gateway: Rc<Gateway>) {
+/// Periodically redials unreachable members, and reactivates those that accept a connection.
+async fn redial_unreachable(proxy: Rc<TcpProxy>) {
     loop {
-        tokio::time::sleep(gateway.retry_delay).await;
-        let count = gateway.targets.borrow().all.len();
-        for at in 0..count {
-            let Target { address, unreachable: away, .. } =
-                gateway.targets.borrow().all[at].clone();
-            if !away {
+        tokio::time::sleep(proxy.retry_delay).await;
+
+        let target_count = proxy.selector.borrow().targets.len();
+        for index in 0..target_count {
+            let Target { address, is_unreachable, .. } =
+                proxy.selector.borrow().targets[index].clone();
+            if !is_unreachable {
                 continue;
             }
+
             match dial(&address).await {
                 Ok(_) => {
-                    gateway.targets.borrow_mut().all[at].unreachable = false;
+                    proxy.selector.borrow_mut().targets[index].is_unreachable = false;
                     tracing::info!(address, "activated");
                 }
                 Err(error) => tracing::warn!(
                     address,
-                    interval = %format_duration(gateway.retry_delay),
+                    interval = %format_duration(proxy.retry_delay),
                     %error,
                     "failed to activate endpoint (stay inactive for another interval)"
                 ),

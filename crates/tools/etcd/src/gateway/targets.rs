@@ -1,66 +1,72 @@
-//! Selects the member for the next connection: RFC 2782, as etcd's gateway reads it.
+//! Selects the member for each connection, following upstream's interpretation of RFC 2782.
 
 use mainstay_env::Rng;
 
-/// While some members have a weight, one in this many connections goes to a member without one.
+/// If some members have a nonzero weight, one in this many connections goes to an unweighted one.
 const UNWEIGHTED_ONE_IN: u64 = 100;
 
-/// Address and rank of one member.
+/// A member to which the gateway can forward connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
-    /// Host and port.
+    /// The address in the form `host:port`.
     pub(super) address: String,
     /// Members with the lowest number are selected first.
     pub(super) priority: u16,
-    /// Share of the connections among members of one priority.
+    /// The relative share of connections among members with the same priority.
     pub(super) weight: u16,
-    /// The member did not answer the last dial.
-    pub(super) unreachable: bool,
+    /// Whether the most recent attempt to connect failed.
+    pub(super) is_unreachable: bool,
 }
 
 impl Target {
     pub(super) fn new(address: String) -> Target {
-        Target { address, priority: 0, weight: 0, unreachable: false }
+        Target { address, priority: 0, weight: 0, is_unreachable: false }
     }
 }
 
-/// All members, in the order of the flag or the records.
-pub(super) struct Targets {
-    pub(super) all: Vec<Target>,
-    /// Number of connections that went to members without a weight.
+/// Distributes connections among members by priority and weight.
+pub(super) struct TargetSelector {
+    /// All members, in the order of `--endpoints` or the SRV records.
+    pub(super) targets: Vec<Target>,
+    /// The number of connections sent to unweighted members, used for round-robin selection.
     unweighted_connections: usize,
 }
 
-impl Targets {
-    pub(super) fn new(all: Vec<Target>) -> Targets {
-        Targets { all, unweighted_connections: 0 }
+impl TargetSelector {
+    pub(super) fn new(targets: Vec<Target>) -> TargetSelector {
+        TargetSelector { targets, unweighted_connections: 0 }
     }
 
-    /// Selects a member among those that are reachable and have the lowest priority number. Members
-    /// with a weight are drawn by weight, the others take turns. Returns `None` when all members
-    /// are away.
-    pub(super) fn next(&mut self, rng: &mut dyn Rng) -> Option<usize> {
-        let there = || self.all.iter().enumerate().filter(|(_, target)| !target.unreachable);
-        let first = there().map(|(_, target)| target.priority).min()?;
-        let (weighted, others): (Vec<_>, Vec<_>) = there()
-            .filter(|(_, target)| target.priority == first)
-            .map(|(at, target)| (at, u64::from(target.weight)))
+    /// Returns the index of a reachable member with the lowest priority number, or `None` if no
+    /// member is reachable. Weighted members are chosen at random, in proportion to their weight.
+    /// Unweighted members are chosen round-robin.
+    pub(super) fn select(&mut self, rng: &mut dyn Rng) -> Option<usize> {
+        let reachable_targets =
+            self.targets.iter().enumerate().filter(|(_, target)| !target.is_unreachable);
+        let best_priority = reachable_targets.clone().map(|(_, target)| target.priority).min()?;
+        let (weighted_targets, unweighted_targets): (Vec<_>, Vec<_>) = reachable_targets
+            .filter(|(_, target)| target.priority == best_priority)
+            .map(|(index, target)| (index, u64::from(target.weight)))
             .partition(|(_, weight)| *weight > 0);
-        let sum: u64 = weighted.iter().map(|(_, weight)| weight).sum();
-        if sum == 0 || !others.is_empty() && rng.below(UNWEIGHTED_ONE_IN) == 0 {
-            let (at, _) = others[self.unweighted_connections % others.len()];
+        let total_weight: u64 = weighted_targets.iter().map(|(_, weight)| weight).sum();
+
+        if total_weight == 0
+            || (!unweighted_targets.is_empty() && rng.below(UNWEIGHTED_ONE_IN) == 0)
+        {
+            let (index, _) =
+                unweighted_targets[self.unweighted_connections % unweighted_targets.len()];
             self.unweighted_connections = self.unweighted_connections.wrapping_add(1);
-            return Some(at);
+            return Some(index);
         }
-        let mut left = rng.below(sum);
-        let falls_on = |(_, weight): &&(usize, u64)| match left.checked_sub(*weight) {
-            Some(rest) => {
-                left = rest;
-                false
+
+        let mut remaining_weight = rng.below(total_weight);
+        for (index, weight) in weighted_targets {
+            if remaining_weight < weight {
+                return Some(index);
             }
-            None => true,
-        };
-        weighted.iter().find(falls_on).map(|(at, _)| *at)
+            remaining_weight -= weight;
+        }
+        None
     }
 }
 
@@ -68,54 +74,63 @@ impl Targets {
 mod tests {
     use super::*;
 
-    /// Goes through all numbers evenly.
-    struct EvenRng(u64);
+    /// A deterministic generator whose output is spread evenly over the `u64` range.
+    struct EvenlySpacedRng(u64);
 
-    impl Rng for EvenRng {
+    impl Rng for EvenlySpacedRng {
         fn next_u64(&mut self) -> u64 {
             self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
             self.0
         }
     }
 
-    fn targets(of: &[(u16, u16)]) -> Targets {
-        let target =
+    fn new_selector(priorities_and_weights: &[(u16, u16)]) -> TargetSelector {
+        let to_target =
             |&(priority, weight)| Target { priority, weight, ..Target::new(String::new()) };
-        Targets::new(of.iter().map(target).collect())
+        TargetSelector::new(priorities_and_weights.iter().map(to_target).collect())
     }
 
-    fn shares(targets: &mut Targets) -> Vec<usize> {
-        let mut shares = vec![0; targets.all.len()];
-        let mut rng = EvenRng(1);
+    /// Returns how often each target is chosen in 10,000 selections.
+    fn count_selections(selector: &mut TargetSelector) -> Vec<usize> {
+        let mut counts = vec![0; selector.targets.len()];
+        let mut rng = EvenlySpacedRng(1);
         for _ in 0..10_000 {
-            shares[targets.next(&mut rng).expect("somebody is there")] += 1;
+            let index = selector.select(&mut rng).expect("a target is reachable");
+            counts[index] += 1;
         }
-        shares
+        counts
     }
 
     #[test]
-    fn without_weights_all_get_their_turn() {
-        let mut all = targets(&[(0, 0), (0, 0), (0, 0), (0, 0)]);
-        all.all[1].unreachable = true;
-        let mut rng = EvenRng(1);
-        let order: Vec<_> = (0..6).map(|_| all.next(&mut rng)).collect();
+    fn gateway_selects_unweighted_targets_round_robin() {
+        let mut selector = new_selector(&[(0, 0), (0, 0), (0, 0), (0, 0)]);
+        selector.targets[1].is_unreachable = true;
+        let mut rng = EvenlySpacedRng(1);
+        let order: Vec<_> = (0..6).map(|_| selector.select(&mut rng)).collect();
         assert_eq!(order, [0, 2, 3, 0, 2, 3].map(Some));
     }
 
     #[test]
-    fn weights_are_shares_among_those_that_go_first() {
-        let mut all = targets(&[(5, 9), (1, 30), (1, 10), (1, 0)]);
-        let near = |shares: &[usize], expected: [usize; 4]| {
-            assert!(shares.iter().zip(expected).all(|(a, b)| a.abs_diff(b) < 300), "{shares:?}");
+    fn gateway_selects_by_weight_within_best_reachable_priority() {
+        let mut selector = new_selector(&[(5, 9), (1, 30), (1, 10), (1, 0)]);
+        let assert_close = |counts: &[usize], expected: [usize; 4]| {
+            assert!(counts.iter().zip(expected).all(|(a, b)| a.abs_diff(b) < 300), "{counts:?}");
         };
-        near(&shares(&mut all), [0, 7_425, 2_475, 100]);
-        assert!(shares(&mut all)[3] > 0, "a weight of 0 is a small chance, not none");
-        all.all[1].unreachable = true;
-        all.all[2].unreachable = true;
-        near(&shares(&mut all), [0, 0, 0, 10_000]);
-        all.all[3].unreachable = true;
-        near(&shares(&mut all), [10_000, 0, 0, 0]);
-        all.all[0].unreachable = true;
-        assert_eq!(all.next(&mut EvenRng(1)), None);
+
+        assert_close(&count_selections(&mut selector), [0, 7_425, 2_475, 100]);
+        assert!(
+            count_selections(&mut selector)[3] > 0,
+            "an unweighted target must sometimes be selected"
+        );
+
+        selector.targets[1].is_unreachable = true;
+        selector.targets[2].is_unreachable = true;
+        assert_close(&count_selections(&mut selector), [0, 0, 0, 10_000]);
+
+        selector.targets[3].is_unreachable = true;
+        assert_close(&count_selections(&mut selector), [10_000, 0, 0, 0]);
+
+        selector.targets[0].is_unreachable = true;
+        assert_eq!(selector.select(&mut EvenlySpacedRng(1)), None);
     }
 }

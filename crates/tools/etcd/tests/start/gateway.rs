@@ -1,74 +1,92 @@
-//! `etcd gateway`: connections reach the members that are up.
+//! Tests of `etcd gateway`: failover between members, and flag validation.
 
 use std::net::TcpListener;
 
 use super::http::get;
-use super::program::{Directory, Program, member_flags, ours, outcome};
+use super::process::{Process, ProcessOutput, TestDir, etcd_command, member_command, run_to_exit};
 
-fn gateway(flags: &[&str]) -> Program {
-    let mut command = ours();
+fn start_gateway(flags: &[&str]) -> Process {
+    let mut command = etcd_command();
     command.args(["gateway", "start", "--listen-addr=127.0.0.1:0"]).args(flags);
-    Program::start(command)
+    Process::start(command)
 }
 
-/// Waits for the gateway's address.
-fn url(gateway: &Program) -> String {
-    let line = gateway.wait_line("ready to proxy client requests");
-    format!("http://{}", line["listen-addr"].as_str().expect("an address"))
+/// Waits until the gateway is listening, and returns its URL.
+fn wait_for_gateway_url(gateway: &Process) -> String {
+    let line = gateway.wait_for_log("ready to proxy client requests");
+    format!("http://{}", line["listen-addr"].as_str().expect("the log line has an address"))
 }
 
 #[test]
-fn connections_reach_the_members_that_are_up() {
-    let directory = Directory::new();
-    let mut command = ours();
-    command.args(member_flags(&directory));
-    let member = Program::start(command);
-    let there = member.client_url();
-    // An address that no other test uses, so that its port stays closed.
-    let gone = TcpListener::bind("127.7.7.7:0").expect("a port");
-    let gone_at = gone.local_addr().expect("bound").to_string();
-    drop(gone);
+fn gateway_skips_unreachable_endpoint_and_reactivates_it_later() {
+    let directory = TestDir::new();
+    let member = Process::start(member_command(&directory));
+    let member_url = member.wait_for_client_url();
 
-    let endpoints = format!("--endpoints=http://{gone_at},{there}");
-    let gateway = gateway(&[&endpoints, "--retry-delay=100ms"]);
-    let url = url(&gateway);
+    // No other test uses this IP address, so the port stays closed.
+    let temp_listener = TcpListener::bind("127.7.7.7:0").expect("a port is available");
+    let closed_address = temp_listener.local_addr().expect("the listener is bound").to_string();
+    drop(temp_listener);
+
+    let endpoints_flag = format!("--endpoints=http://{closed_address},{member_url}");
+    let gateway = start_gateway(&[&endpoints_flag, "--retry-delay=100ms"]);
+    let url = wait_for_gateway_url(&gateway);
     for _ in 0..3 {
         let (status, body) = get(&url, "/version");
         assert!(status == 200 && body.contains("etcdserver"), "{status} {body}");
     }
-    assert_eq!(gateway.wait_line("deactivated endpoint")["address"], gone_at.as_str());
-    gateway.wait_line("failed to activate endpoint (stay inactive for another interval)");
-    let back = TcpListener::bind(&gone_at).expect("nobody has it");
-    gateway.wait_line("activated");
-    drop(back);
+    assert_eq!(gateway.wait_for_log("deactivated endpoint")["address"], closed_address.as_str());
+    gateway.wait_for_log("failed to activate endpoint (stay inactive for another interval)");
+
+    let revived_listener = TcpListener::bind(&closed_address).expect("the port is still free");
+    gateway.wait_for_log("activated");
+    drop(revived_listener);
     member.stop();
+
     // Without a reachable member the gateway closes new connections.
-    let mut socket =
-        std::net::TcpStream::connect(url.trim_start_matches("http://")).expect("it listens");
-    let read = std::io::Read::read(&mut socket, &mut [0]);
-    assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
+    let mut socket = std::net::TcpStream::connect(url.trim_start_matches("http://"))
+        .expect("the server is listening");
+    let read_result = std::io::Read::read(&mut socket, &mut [0]);
+    assert!(matches!(read_result, Ok(0) | Err(_)), "{read_result:?}");
     gateway.stop();
 }
 
 #[test]
-fn unusable_flags_are_refused_and_help_names_every_flag() {
-    let refused = |args: &[&str], part: &str| {
-        let mut command = ours();
+fn gateway_rejects_invalid_flags_and_endpoint_loops() {
+    let assert_rejected = |args: &[&str], expected_error: &str| {
+        let mut command = etcd_command();
         command.args(["gateway", "start"]).args(args);
-        let (code, stdout, stderr) = outcome(command);
-        assert!(code == 1 && stdout.is_empty() && stderr.contains(part), "{code} {stderr}");
+        let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
+        assert!(
+            code == 1 && stdout.is_empty() && stderr.contains(expected_error),
+            "{code} {stderr}"
+        );
     };
-    let itself = ["--listen-addr=127.0.0.1:23791", "--endpoints=http://localhost:23791"];
-    refused(&itself, "should not resolve to the gateway listen addr (127.0.0.1:23791)");
-    let everywhere = ["--listen-addr=0.0.0.0:23791", "--endpoints=127.0.0.1:23791"];
-    refused(&everywhere, "should not resolve to the gateway listen addr (0.0.0.0:23791)");
-    refused(&["--listen-addr=nowhere"], "failed to validate listen address: nowhere");
-    refused(&["--retry-delay=soon"], "invalid argument \"soon\" for \"--retry-delay\" flag");
-    refused(&["--endpoint=a:1"], "unknown flag: --endpoint");
+
+    let loopback_flags = ["--listen-addr=127.0.0.1:23791", "--endpoints=http://localhost:23791"];
+    assert_rejected(
+        &loopback_flags,
+        "should not resolve to the gateway listen addr (127.0.0.1:23791)",
+    );
+    let wildcard_flags = ["--listen-addr=0.0.0.0:23791", "--endpoints=127.0.0.1:23791"];
+    assert_rejected(
+        &wildcard_flags,
+        "should not resolve to the gateway listen addr (0.0.0.0:23791)",
+    );
+    assert_rejected(&["--listen-addr=nowhere"], "failed to validate listen address: nowhere");
+    assert_rejected(
+        &["--retry-delay=soon"],
+        "invalid argument \"soon\" for \"--retry-delay\" flag",
+    );
+    assert_rejected(&["--endpoint=a:1"], "unknown flag: --endpoint");
+}
+
+#[test]
+fn gateway_help_lists_subcommand_and_flags() {
     for args in [&["gateway", "start", "--help"][..], &["gateway"]] {
-        let mut command = ours();
+        let mut command = etcd_command();
         command.args(args);
-        let (code, stdout, stderr) = outcome(command);
+        let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
         assert_eq!((code, stderr.as_str()), (0, ""));
         assert!(stdout.contains("etcd gateway") && stdout.contains("start"), "{stdout}");
         assert_eq!(stdout.contains("--retry-delay"), args.len() == 3, "{stdout}");

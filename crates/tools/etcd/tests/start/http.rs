@@ -1,4 +1,4 @@
-//! Client for plain HTTP/1.1 over TCP, unix sockets and TLS.
+//! An HTTP/1.1 test client for TCP, Unix sockets and TLS, and a test certificate authority.
 
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,143 +14,163 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::program::{Directory, TIMEOUT};
+use super::process::{TIMEOUT, TestDir};
 
-/// Status and body.
-pub(crate) type HttpReply = (u16, String);
+/// The status code and body of an HTTP response.
+pub(crate) type StatusAndBody = (u16, String);
 
-/// GET `path` of `http://host:port` or `unix://path`.
-pub(crate) fn get(url: &str, path: &str) -> HttpReply {
-    request(url, "GET", path, None).unwrap_or_else(|e| panic!("{url}{path}: {e}"))
+/// Sends a GET request to an `http://host:port` or `unix://path` URL. Panics on I/O errors.
+pub(crate) fn get(url: &str, path: &str) -> StatusAndBody {
+    request(url, "GET", path, None).unwrap_or_else(|error| panic!("{url}{path}: {error}"))
 }
 
-/// Sends any method, over `https://` with the certificates of `trust`.
+/// Like [`get`], but returns only the status code.
+pub(crate) fn get_status(url: &str, path: &str) -> u16 {
+    let (status, _) = get(url, path);
+    status
+}
+
+/// Sends a request without a body. Uses TLS if `tls_client` is given.
 pub(crate) fn request(
     url: &str,
     method: &str,
     path: &str,
-    trust: Option<&Trust>,
-) -> std::io::Result<HttpReply> {
+    tls_client: Option<&TlsClient>,
+) -> std::io::Result<StatusAndBody> {
     let url = url.to_owned();
-    let tls = trust.map(Trust::config);
-    let client = Client::new(move || connect(&url, tls.as_ref()));
+    let tls_config = tls_client.map(TlsClient::build_config);
+    let client = Client::new(move || connect(&url, tls_config.as_ref()));
     let response = client.request_once(method, path, &[], b"")?;
     Ok((response.status, response.text()))
 }
 
-fn connect(url: &str, tls: Option<&Arc<ClientConfig>>) -> std::io::Result<Box<dyn Stream>> {
-    let (scheme, place) = url.split_once("://").expect("a URL");
+fn connect(url: &str, tls_config: Option<&Arc<ClientConfig>>) -> std::io::Result<Box<dyn Stream>> {
+    let (scheme, address) = url.split_once("://").expect("the value is a URL");
     if scheme == "unix" {
-        return Ok(Box::new(UnixStream::connect(place)?));
+        return Ok(Box::new(UnixStream::connect(address)?));
     }
-    let socket = TcpStream::connect(place)?;
+
+    let socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    let Some(tls) = tls else { return Ok(Box::new(socket)) };
-    let host = place.rsplit_once(':').expect("a port").0.to_owned();
-    let name = ServerName::try_from(host).expect("a host");
-    let tls = ClientConnection::new(Arc::clone(tls), name).map_err(std::io::Error::other)?;
-    Ok(Box::new(StreamOwned::new(tls, socket)))
+    let Some(tls_config) = tls_config else { return Ok(Box::new(socket)) };
+
+    let (host, _) = address.rsplit_once(':').expect("the address has a port");
+    let server_name = ServerName::try_from(host.to_owned()).expect("the host name is valid");
+    let connection = ClientConnection::new(Arc::clone(tls_config), server_name)
+        .map_err(std::io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(connection, socket)))
 }
 
-/// A CA with a server's, a peer's and a client's certificate, as kubeadm lays them out.
-pub(crate) struct Pki {
+/// A CA with server, peer and client certificates, laid out as kubeadm does.
+pub(crate) struct TestPki {
     directory: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// The CA that a client trusts, and the certificate and key that it sends.
-pub(crate) struct Trust {
-    ca: String,
-    client_certificate: Option<(String, String)>,
+/// The CA that a client trusts, and the certificate and key that it presents.
+pub(crate) struct TlsClient {
+    ca_path: String,
+    cert_and_key_paths: Option<(String, String)>,
 }
 
-impl Pki {
+impl TestPki {
     /// Writes `ca.crt` and `{server,peer,client}.{crt,key}` into `directory`.
-    pub(crate) fn new(directory: &Directory) -> Pki {
-        let ca_key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+    pub(crate) fn new(directory: &TestDir) -> TestPki {
+        let ca_key = KeyPair::generate().expect("the key is generated");
+        let mut params = CertificateParams::new(Vec::new()).expect("the names are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, directory.at("ca"));
-        directory.write("ca.crt", &params.self_signed(&ca_key).expect("a certificate").pem());
-        let pki = Pki { directory: directory.at(""), issuer: Issuer::new(params, ca_key) };
+        params.distinguished_name.push(DnType::CommonName, directory.file_path("ca"));
+        directory.write(
+            "ca.crt",
+            &params.self_signed(&ca_key).expect("the certificate is generated").pem(),
+        );
+
+        let pki =
+            TestPki { directory: directory.file_path(""), issuer: Issuer::new(params, ca_key) };
         for name in ["server", "peer", "client"] {
             pki.issue(name, |_| {});
         }
         pki
     }
 
-    /// Writes `NAME.crt` and `NAME.key`, for a certificate that `change` adjusts.
-    pub(crate) fn issue(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) {
-        let key = KeyPair::generate().expect("a key");
-        let names = ["localhost", "127.0.0.1", "127.0.0.2"].map(str::to_owned).to_vec();
-        let mut params = CertificateParams::new(names).expect("parameters");
-        change(&mut params);
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
+    /// Writes `NAME.crt` and `NAME.key`. `customize` can change the certificate before signing.
+    pub(crate) fn issue(&self, name: &str, customize: impl FnOnce(&mut CertificateParams)) {
+        let key = KeyPair::generate().expect("the key is generated");
+        let alt_names = ["localhost", "127.0.0.1", "127.0.0.2"].map(str::to_owned).to_vec();
+        let mut params = CertificateParams::new(alt_names).expect("the names are valid");
+        customize(&mut params);
+
+        let cert = params.signed_by(&key, &self.issuer).expect("the certificate is generated");
         self.write(&format!("{name}.crt"), cert.pem().as_bytes());
         self.write(&format!("{name}.key"), key.serialize_pem().as_bytes());
     }
 
-    /// Replaces a file in one step, as tools do that renew certificates.
+    /// Replaces a file atomically, as certificate renewal tools do.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
-        let part = self.at(&format!("{name}.part"));
-        std::fs::write(&part, bytes).expect("the directory takes files");
-        let mode = std::fs::Permissions::from_mode(0o600);
-        std::fs::set_permissions(&part, mode).expect("our own");
-        std::fs::rename(part, self.at(name)).expect("renamed");
+        let temp_path = self.file_path(&format!("{name}.part"));
+        std::fs::write(&temp_path, bytes).expect("the directory is writable");
+        let permissions = std::fs::Permissions::from_mode(0o600);
+        std::fs::set_permissions(&temp_path, permissions).expect("the permissions are set");
+        std::fs::rename(temp_path, self.file_path(name)).expect("the rename succeeds");
     }
 
-    /// Writes a list that revokes these serial numbers, in DER.
-    pub(crate) fn revoke(&self, name: &str, serials: &[&[u8]]) {
-        let then = date_time_ymd(2025, 1, 1);
-        let revoked = |serial: &&[u8]| RevokedCertParams {
+    /// Writes a DER-encoded certificate revocation list with the given serial numbers.
+    pub(crate) fn write_crl(&self, name: &str, serials: &[&[u8]]) {
+        let revoked_at = date_time_ymd(2025, 1, 1);
+        let to_crl_entry = |serial: &&[u8]| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),
-            revocation_time: then,
+            revocation_time: revoked_at,
             reason_code: None,
             invalidity_date: None,
         };
-        let list = CertificateRevocationListParams {
-            this_update: then,
+        let crl_params = CertificateRevocationListParams {
+            this_update: revoked_at,
             next_update: date_time_ymd(2100, 1, 1),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(revoked).collect(),
+            revoked_certs: serials.iter().map(to_crl_entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        self.write(name, list.signed_by(&self.issuer).expect("a list").der());
+        self.write(name, crl_params.signed_by(&self.issuer).expect("the CRL is signed").der());
     }
 
     /// Returns the path of a file in the directory.
-    pub(crate) fn at(&self, name: &str) -> String {
+    pub(crate) fn file_path(&self, name: &str) -> String {
         format!("{}{name}", self.directory)
     }
 
-    /// Returns a client that sends the certificate `name`, or none.
-    pub(crate) fn trust(&self, name: Option<&str>) -> Trust {
-        let pair = |name| (self.at(&format!("{name}.crt")), self.at(&format!("{name}.key")));
-        Trust { ca: self.at("ca.crt"), client_certificate: name.map(pair) }
+    /// Returns a client that trusts this CA and presents the named certificate, if any.
+    pub(crate) fn tls_client(&self, name: Option<&str>) -> TlsClient {
+        let to_paths =
+            |name| (self.file_path(&format!("{name}.crt")), self.file_path(&format!("{name}.key")));
+        TlsClient { ca_path: self.file_path("ca.crt"), cert_and_key_paths: name.map(to_paths) }
     }
 }
 
-impl Trust {
-    /// Returns a client that trusts this CA and sends this certificate.
-    pub(crate) fn of(ca: String, shown: (String, String)) -> Trust {
-        Trust { ca, client_certificate: Some(shown) }
+impl TlsClient {
+    /// Creates a client from the paths of a trusted CA, a certificate and its key.
+    pub(crate) fn new(ca_path: String, cert_path: String, key_path: String) -> TlsClient {
+        TlsClient { ca_path, cert_and_key_paths: Some((cert_path, key_path)) }
     }
 
-    fn config(&self) -> Arc<ClientConfig> {
-        let cert = |path: &str| CertificateDer::from_pem_file(path).expect("PEM");
+    fn build_config(&self) -> Arc<ClientConfig> {
+        let read_cert =
+            |path: &str| CertificateDer::from_pem_file(path).expect("the file is valid PEM");
         let mut roots = RootCertStore::empty();
-        roots.add(cert(&self.ca)).expect("an authority");
+        roots.add(read_cert(&self.ca_path)).expect("the CA certificate is valid");
+
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("known versions")
+            .expect("the default versions are supported")
             .with_root_certificates(roots);
-        Arc::new(match &self.client_certificate {
-            None => config.with_no_client_auth(),
-            Some((path, key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).expect("PEM");
-                config.with_client_auth_cert(vec![cert(path)], key).expect("they fit")
+        Arc::new(match &self.cert_and_key_paths {
+            None => builder.with_no_client_auth(),
+            Some((cert_path, key_path)) => {
+                let key = PrivateKeyDer::from_pem_file(key_path).expect("the file is valid PEM");
+                builder
+                    .with_client_auth_cert(vec![read_cert(cert_path)], key)
+                    .expect("the key matches the certificate")
             }
         })
     }

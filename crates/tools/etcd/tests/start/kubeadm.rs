@@ -1,106 +1,115 @@
-//! Starts a member from kubeadm's manifest: mutual TLS, and the manifest's probes.
+//! Starts a member from the kubeadm manifest, and checks mutual TLS and the health probes.
 
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value as Json;
 
-use super::http::{Pki, get, request};
-use super::program::{Directory, Program, ours, outcome};
+use super::http::{TestPki, get, request};
+use super::process::{Process, ProcessOutput, TestDir, etcd_command, run_to_exit};
 use mainstay_testing::{RealProgram, real_program};
 
 /// Reads the manifest in `deploy/`.
-fn manifest() -> Json {
+fn load_manifest() -> Json {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/kubeadm-etcd.yaml");
-    let text = std::fs::read_to_string(&path).expect("the manifest");
-    serde_saphyr::from_str(&text).expect("YAML")
+    let yaml = std::fs::read_to_string(&path).expect("the manifest is readable");
+    serde_saphyr::from_str(&yaml).expect("the manifest is valid YAML")
 }
 
-/// The command of a manifest with certificates and data in `directory`, on any ports; kubeadm's two
-/// addresses become two of the loopback's.
-fn command_of(manifest: &Json, directory: &Directory, pki: &Pki) -> Command {
+/// Returns the manifest's command, changed to use files in `directory`, ephemeral ports, and a
+/// second loopback address in place of the node's address.
+fn command_from_manifest(manifest: &Json, directory: &TestDir, pki: &TestPki) -> Command {
     let container = &manifest["spec"]["containers"][0];
-    let words: Vec<String> = container["command"]
+    let args: Vec<String> = container["command"]
         .as_array()
-        .expect("a command")
+        .expect("the command is present")
         .iter()
-        .map(|word| word.as_str().expect("a text").to_owned())
+        .map(|arg| arg.as_str().expect("the argument is a string").to_owned())
         .collect();
-    assert_eq!(words[0], "etcd");
-    adapt(&words[1..], directory, pki)
+    assert_eq!(args[0], "etcd");
+    command_with_test_paths(&args[1..], directory, pki)
 }
 
-fn adapt(words: &[String], directory: &Directory, pki: &Pki) -> Command {
-    let mut command = ours();
-    for word in words {
-        let mut word = word
-            .replace("/etc/kubernetes/pki/etcd/", &pki.at(""))
-            .replace("/var/lib/etcd", &directory.at("data"))
+fn command_with_test_paths(args: &[String], directory: &TestDir, pki: &TestPki) -> Command {
+    let mut command = etcd_command();
+    for arg in args {
+        let mut arg = arg
+            .replace("/etc/kubernetes/pki/etcd/", &pki.file_path(""))
+            .replace("/var/lib/etcd", &directory.file_path("data"))
             .replace("192.0.2.10", "127.0.0.2");
         for port in [":2379", ":2380", ":2381"] {
-            word = word.replace(port, ":0");
+            arg = arg.replace(port, ":0");
         }
-        command.arg(word);
+        command.arg(arg);
     }
     command
 }
 
-/// Paths of a container's probes.
-fn probes(manifest: &Json) -> Vec<String> {
+/// Returns the URL paths of the container's probes.
+fn probe_paths(manifest: &Json) -> Vec<String> {
     let container = &manifest["spec"]["containers"][0];
     let port = &container["ports"][0];
     assert_eq!(port["containerPort"], 2381);
     ["livenessProbe", "readinessProbe", "startupProbe"]
         .iter()
         .map(|probe| {
-            let get = &container[probe]["httpGet"];
-            assert_eq!((&get["port"], &get["scheme"]), (&port["name"], &"HTTP".into()));
-            get["path"].as_str().expect("a path").to_owned()
+            let http_get = &container[probe]["httpGet"];
+            assert_eq!((&http_get["port"], &http_get["scheme"]), (&port["name"], &"HTTP".into()));
+            http_get["path"].as_str().expect("the probe has a path").to_owned()
         })
         .collect()
 }
 
-/// Checks that the member serves clients with a certificate, and refuses those without.
-fn check(member: &Program, pki: &Pki) {
-    let clients = member.serving("listen-client-urls");
-    let peers = member.serving("listen-peer-urls");
-    assert_eq!((clients.len(), peers.len()), (2, 1), "{clients:?} {peers:?}");
-    let healthy = (200, r#"{"health":"true","reason":""}"#.to_owned());
-    for url in &clients {
+/// Asserts that the member serves clients that have a certificate and rejects all others.
+fn assert_requires_mutual_tls(member: &Process, pki: &TestPki) {
+    let client_urls = member.wait_for_urls("listen-client-urls");
+    let peer_urls = member.wait_for_urls("listen-peer-urls");
+    assert_eq!((client_urls.len(), peer_urls.len()), (2, 1), "{client_urls:?} {peer_urls:?}");
+
+    let healthy_response = (200, r#"{"health":"true","reason":""}"#.to_owned());
+    for url in &client_urls {
         for name in ["client", "server"] {
-            let answer = request(url, "GET", "/health", Some(&pki.trust(Some(name))));
-            assert_eq!(answer.expect("an answer"), healthy, "{url} {name}");
+            let response = request(url, "GET", "/health", Some(&pki.tls_client(Some(name))));
+            assert_eq!(response.expect("the request succeeds"), healthy_response, "{url} {name}");
         }
     }
-    let peer = request(&peers[0], "GET", "/members", Some(&pki.trust(Some("peer"))));
-    let (status, members) = peer.expect("an answer");
+
+    let members_response =
+        request(&peer_urls[0], "GET", "/members", Some(&pki.tls_client(Some("peer"))));
+    let (status, members) = members_response.expect("the request succeeds");
     assert!(status == 200 && members.contains(r#""name":"node-1""#), "{members}");
-    for url in clients.iter().chain(&peers) {
-        let answer = request(url, "GET", "/version", Some(&pki.trust(None)));
-        assert!(answer.is_err(), "no certificate, and {url} answered {answer:?}");
-        let plain = request(&url.replace("https", "http"), "GET", "/version", None);
-        assert!(plain.as_ref().map_or(true, |(status, _)| *status >= 400), "{plain:?}");
+
+    for url in client_urls.iter().chain(&peer_urls) {
+        let response = request(url, "GET", "/version", Some(&pki.tls_client(None)));
+        assert!(response.is_err(), "{url} accepted a client without a certificate: {response:?}");
+        let plaintext_response = request(&url.replace("https", "http"), "GET", "/version", None);
+        assert!(
+            plaintext_response.as_ref().map_or(true, |(status, _)| *status >= 400),
+            "{plaintext_response:?}"
+        );
     }
+
     for side in ["client", "peer"] {
-        // Several threads accept connections, so the lines have no order.
+        // Several threads accept connections, so the lines can appear in any order.
         let message = format!("rejected connection on {side} endpoint");
         let error = r#""error":"tls: client didn't provide a certificate"#;
-        member.wait(&message, |lines| {
+        member.wait_for(&message, |lines| {
             lines.iter().any(|line| line.contains(&message) && line.contains(error)).then_some(())
         });
     }
 }
 
 #[test]
-fn the_manifest_we_hand_out_starts_a_member() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    let manifest = manifest();
-    let member = Program::start(command_of(&manifest, &directory, &pki));
-    check(&member, &pki);
-    let metrics = member.serving("listen-metrics-urls").remove(0);
-    // Probes of the manifest, and of older and newer kubeadms.
-    let more = [
+fn kubeadm_manifest_starts_member_that_passes_probes_without_warnings() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let manifest = load_manifest();
+    let member = Process::start(command_from_manifest(&manifest, &directory, &pki));
+    assert_requires_mutual_tls(&member, &pki);
+
+    let metrics_url = member.wait_for_urls("listen-metrics-urls").remove(0);
+    // Also check the probes that older and newer versions of kubeadm use.
+    let other_probe_paths = [
         "/health?serializable=true",
         "/health?serializable=false",
         "/health?exclude=NOSPACE&serializable=true",
@@ -108,33 +117,39 @@ fn the_manifest_we_hand_out_starts_a_member() {
         "/readyz?exclude=non_learner",
         "/readyz?exclude=data_corruption&verbose",
     ];
-    for path in probes(&manifest).iter().map(String::as_str).chain(more) {
-        let (status, body) = get(&metrics, path);
+    for path in probe_paths(&manifest).iter().map(String::as_str).chain(other_probe_paths) {
+        let (status, body) = get(&metrics_url, path);
         assert_eq!(status, 200, "{path}: {body}");
     }
-    assert!(get(&metrics, "/metrics").1.contains("etcd_server_has_leader 1"));
+    let (_, metrics) = get(&metrics_url, "/metrics");
+    assert!(metrics.contains("etcd_server_has_leader 1"));
+
     let lines = member.stop();
     let warnings: Vec<_> =
         lines.iter().filter(|line| !line.contains(r#""level":"info""#)).collect();
-    // Every flag of the manifest is supported, so the log has no warnings but those of refused
-    // connections.
-    let known = |line: &&String| {
+    // Every flag in the manifest is supported, so none of them may cause a warning.
+    let is_unexpected = |line: &&String| {
         !line.contains("rejected connection on")
             && !line.contains("simple token is not")
-            && !crate::program::warns_of_slowness(line)
+            && !crate::process::is_slowness_warning(line)
     };
-    assert_eq!(warnings.into_iter().filter(known).collect::<Vec<_>>(), Vec::<&String>::new());
+    assert_eq!(
+        warnings.into_iter().filter(is_unexpected).collect::<Vec<_>>(),
+        Vec::<&String>::new()
+    );
 }
 
-/// kubeadm of Kubernetes before 1.34, for etcd 3.5.
+/// Uses the flags that kubeadm generates for etcd 3.5, before Kubernetes 1.34.
 #[test]
-fn old_manifests_start_a_member_too() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    let mut manifest = manifest();
-    let words = manifest["spec"]["containers"][0]["command"].as_array_mut().expect("a command");
-    for word in words.iter_mut() {
-        let old = match word.as_str().expect("a text") {
+fn kubeadm_manifest_with_experimental_flags_starts_member() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let mut manifest = load_manifest();
+    let args = manifest["spec"]["containers"][0]["command"]
+        .as_array_mut()
+        .expect("the command is present");
+    for arg in args.iter_mut() {
+        let legacy_flag = match arg.as_str().expect("the argument is a string") {
             "--feature-gates=InitialCorruptCheck=true" => {
                 "--experimental-initial-corrupt-check=true"
             }
@@ -143,50 +158,53 @@ fn old_manifests_start_a_member_too() {
             }
             _ => continue,
         };
-        *word = old.into();
+        *arg = legacy_flag.into();
     }
-    let member = Program::start(command_of(&manifest, &directory, &pki));
-    check(&member, &pki);
-    assert_eq!(member.wait_line("tuning of")["watch-progress-notify-interval"], "5s");
+
+    let member = Process::start(command_from_manifest(&manifest, &directory, &pki));
+    assert_requires_mutual_tls(&member, &pki);
+    assert_eq!(member.wait_for_log("tuning of")["watch-progress-notify-interval"], "5s");
     assert_eq!(
-        member.wait_line("starting an etcd server")["feature-gates"],
+        member.wait_for_log("starting an etcd server")["feature-gates"],
         "InitialCorruptCheck=true"
     );
-    for old in ["initial-corrupt-check", "watch-progress-notify-interval"] {
-        member.wait_line(&format!("--experimental-{old} is deprecated in v3.6"));
+    for legacy_flag in ["initial-corrupt-check", "watch-progress-notify-interval"] {
+        member.wait_for_log(&format!("--experimental-{legacy_flag} is deprecated in v3.6"));
     }
     member.stop();
-    // The next start finds the member that this one made.
-    let member = Program::start(command_of(&manifest, &directory, &pki));
-    check(&member, &pki);
+
+    // The member restarts from its existing data.
+    let member = Process::start(command_from_manifest(&manifest, &directory, &pki));
+    assert_requires_mutual_tls(&member, &pki);
     member.stop();
 }
 
 #[test]
-fn the_real_etcdctl_talks_to_it() {
+fn upstream_etcdctl_works_with_kubeadm_member_over_mutual_tls() {
     let Some(etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    let member = Program::start(command_of(&manifest(), &directory, &pki));
-    for url in member.serving("listen-client-urls") {
-        let run = |words: &str| {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let member = Process::start(command_from_manifest(&load_manifest(), &directory, &pki));
+
+    for url in member.wait_for_urls("listen-client-urls") {
+        let run_etcdctl = |args: &str| {
             let mut command = Command::new(&etcdctl);
             command.args(["--dial-timeout=120s", "--command-timeout=120s"]);
             command.env_clear().arg(format!("--endpoints={url}")).args([
-                format!("--cacert={}", pki.at("ca.crt")),
-                format!("--cert={}", pki.at("client.crt")),
-                format!("--key={}", pki.at("client.key")),
+                format!("--cacert={}", pki.file_path("ca.crt")),
+                format!("--cert={}", pki.file_path("client.crt")),
+                format!("--key={}", pki.file_path("client.key")),
             ]);
-            let (code, stdout, stderr) = outcome({
-                command.args(words.split(' '));
-                command
-            });
-            assert_eq!(code, 0, "{words}: {stderr}");
+            command.args(args.split(' '));
+
+            let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
+            assert_eq!(code, 0, "{args}: {stderr}");
             stdout
         };
-        assert_eq!(run("put greeting hello"), "OK\n");
-        assert_eq!(run("get greeting"), "greeting\nhello\n");
-        assert!(run("endpoint health").contains("is healthy"));
+
+        assert_eq!(run_etcdctl("put greeting hello"), "OK\n");
+        assert_eq!(run_etcdctl("get greeting"), "greeting\nhello\n");
+        assert!(run_etcdctl("endpoint health").contains("is healthy"));
     }
     member.stop();
 }

@@ -1,28 +1,29 @@
-//! `--limits` of a member and of the proxy, and the traces of a refusal.
+//! Tests of `--limits` for a member and the gRPC proxy, and of how rejections are reported.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use super::http::{get, request};
-use super::program::{Directory, Program, member_flags, ours, outcome};
+use super::process::{Process, ProcessOutput, TestDir, etcd_command, member_command, run_to_exit};
 
 #[test]
-fn a_refusal_follows_the_flag_and_shows_in_log_and_metrics() {
-    let directory = Directory::new();
-    let with = |limits: &str| {
-        let mut command = ours();
-        command.args(member_flags(&directory)).arg(format!("--limits={limits}"));
+fn header_bytes_limit_rejects_request_and_reports_it_in_log_and_metrics() {
+    let directory = TestDir::new();
+    let command_with_limits = |limits: &str| {
+        let mut command = member_command(&directory);
+        command.arg(format!("--limits={limits}"));
         command
     };
-    let (code, _, stderr) = outcome(with("headers=1"));
+    let ProcessOutput { code, stderr, .. } = run_to_exit(command_with_limits("headers=1"));
     assert!(code != 0 && stderr.contains("--limits: unknown limit"), "{stderr}");
 
-    let member = Program::start(with("header-bytes=8KiB"));
-    let url = member.client_url();
+    let member = Process::start(command_with_limits("header-bytes=8KiB"));
+    let url = member.wait_for_client_url();
     // The connection may be reset before the response is read.
-    let refused = request(&url, "GET", &format!("/version?{}", "a".repeat(30_000)), None);
-    assert!(refused.is_err() || refused.is_ok_and(|(status, _)| status == 431));
-    let line = member.wait_line("a client was rejected by a limit");
+    let response = request(&url, "GET", &format!("/version?{}", "a".repeat(30_000)), None);
+    assert!(response.is_err() || response.is_ok_and(|(status, _)| status == 431));
+
+    let line = member.wait_for_log("a client was rejected by a limit");
     assert_eq!(line["flag"], "--limits=header-bytes=8192");
     let (_, metrics) = get(&url, "/metrics");
     assert!(metrics.contains("mainstay_refusals_total{reason=\"header-bytes\"} 1\n"), "{metrics}");
@@ -30,28 +31,33 @@ fn a_refusal_follows_the_flag_and_shows_in_log_and_metrics() {
 }
 
 #[test]
-fn the_proxy_keeps_a_connection_without_a_call() {
+fn grpc_proxy_header_timeout_does_not_close_idle_http2_connection() {
     let address = format!("127.0.0.1:{}", mainstay_testing::free_ports().0);
-    let mut command = ours();
+    let mut command = etcd_command();
     command.args(["grpc-proxy", "start", "--endpoints=127.0.0.1:1", "--limits=header-seconds=1"]);
     command.arg(format!("--listen-addr={address}"));
-    let proxy = Program::start(command);
-    proxy.wait_line("started gRPC proxy");
-    let connect = || TcpStream::connect(&address).expect("it listens");
-    // On a busy machine the greeting can come too late.
-    let greet = || {
+    let proxy = Process::start(command);
+    proxy.wait_for_log("started gRPC proxy");
+
+    let connect = || TcpStream::connect(&address).expect("the server is listening");
+    // Retry, because on a busy machine the HTTP/2 preface can miss the timeout.
+    let try_handshake = || {
         let mut socket = connect();
         socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").ok()?;
         socket.read_exact(&mut [0]).ok().map(|()| socket)
     };
-    let mut idle = std::iter::repeat_with(greet).flatten().next().expect("the attempts never end");
+    let mut idle_socket =
+        std::iter::repeat_with(try_handshake).flatten().next().expect("the iterator is infinite");
+
     assert_eq!(connect().read(&mut [0]).unwrap_or(0), 0, "a silent connection is closed");
-    assert_eq!(proxy.wait_line("a client was rejected by a limit")["reason"], "header-seconds");
-    idle.write_all(b"\0\0\x08\x06\0\0\0\0\0is there").expect("it is open");
-    let mut heard = Vec::new();
-    while !heard.ends_with(b"is there") {
+    assert_eq!(proxy.wait_for_log("a client was rejected by a limit")["reason"], "header-seconds");
+
+    // The idle connection is still open: the proxy echoes the payload of a PING frame.
+    idle_socket.write_all(b"\0\0\x08\x06\0\0\0\0\0is there").expect("the connection is open");
+    let mut received_bytes = Vec::new();
+    while !received_bytes.ends_with(b"is there") {
         let mut byte = [0];
-        idle.read_exact(&mut byte).expect("it is open");
-        heard.extend(byte);
+        idle_socket.read_exact(&mut byte).expect("the connection is open");
+        received_bytes.extend(byte);
     }
 }

@@ -1,4 +1,4 @@
-//! Listeners of a member, and the paths that each one serves.
+//! Tests of a member's listeners and the paths that each one serves.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -7,56 +7,68 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use super::http::{Pki, get, request};
-use super::program::{Directory, Program, member_flags, ours, outcome};
+use super::http::{TestPki, get, get_status, request};
+use super::process::{
+    Process, ProcessOutput, TestDir, etcd_command, member_command, member_flags, run_to_exit,
+};
 use mainstay_testing::{RealProgram, namespace, real_program};
 
 #[test]
-fn the_peer_listener_says_who_is_there() {
-    let directory = Directory::new();
-    let mut command = ours();
-    command.args(member_flags(&directory));
-    let member = Program::start(command);
-    let client = member.client_url();
-    let peer = member.serving("listen-peer-urls").remove(0);
-    let json = |url: &str, path: &str| -> Json {
+fn peer_listener_serves_version_members_and_probing_but_not_client_paths() {
+    let directory = TestDir::new();
+    let member = Process::start(member_command(&directory));
+    let client_url = member.wait_for_client_url();
+    let peer_url = member.wait_for_urls("listen-peer-urls").remove(0);
+    let get_json = |url: &str, path: &str| -> Json {
         let (status, body) = get(url, path);
         assert_eq!(status, 200, "{path}: {body}");
-        serde_json::from_str(&body).unwrap_or_else(|e| panic!("{e}: {body}"))
+        serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error}: {body}"))
     };
-    let version = json(&peer, "/version");
+
+    let version = get_json(&peer_url, "/version");
     assert_eq!(version["etcdserver"], "3.7.5");
-    assert_eq!(version, json(&client, "/version"));
-    let members = json(&peer, "/members");
-    let id = member.wait_line("now serving")["local-member-id"].as_str().map(str::to_owned);
-    let shown = members[0]["id"].as_u64().map(|id| format!("{id:x}"));
-    assert_eq!((members.as_array().map(Vec::len), shown), (Some(1), id));
+    assert_eq!(version, get_json(&client_url, "/version"));
+
+    let members = get_json(&peer_url, "/members");
+    let logged_id =
+        member.wait_for_log("now serving")["local-member-id"].as_str().map(str::to_owned);
+    let listed_id = members[0]["id"].as_u64().map(|id| format!("{id:x}"));
+    assert_eq!(members.as_array().map(Vec::len), Some(1));
+    assert_eq!(listed_id, logged_id);
     assert_eq!(members[0]["name"], "m1");
     assert_eq!(members[0]["peerURLs"][0], "http://localhost:2380");
     assert_eq!(members[0]["clientURLs"][0], "http://127.0.0.1:0");
-    let probing = json(&peer, "/raft/probing");
-    assert_eq!(probing["OK"], true);
-    assert!(probing["Now"].as_str().is_some_and(|now| now.ends_with('Z')), "{probing}");
-    // Paths for clients are missing on the peer listener, and other methods are refused.
+
+    let probe_response = get_json(&peer_url, "/raft/probing");
+    assert_eq!(probe_response["OK"], true);
+    assert!(
+        probe_response["Now"].as_str().is_some_and(|now| now.ends_with('Z')),
+        "{probe_response}"
+    );
+
+    // The peer listener does not serve client paths, and rejects unsupported methods.
     for path in ["/health", "/metrics", "/readyz", "/v3/kv/range", "/"] {
-        assert_eq!(get(&peer, path), (404, "404 page not found\n".to_owned()), "{path}");
+        assert_eq!(get(&peer_url, path), (404, "404 page not found\n".to_owned()), "{path}");
     }
-    assert_eq!(request(&peer, "POST", "/members", None).expect("an answer").0, 405);
+    let (status, _) = request(&peer_url, "POST", "/members", None).expect("the request succeeds");
+    assert_eq!(status, 405);
     member.stop();
 }
 
 #[test]
-fn one_client_port_answers_everything() {
-    let directory = Directory::new();
-    let mut command = ours();
-    command.args(member_flags(&directory)).arg("--listen-metrics-urls=http://127.0.0.1:0");
-    let member = Program::start(command);
-    let client = member.client_url();
-    let metrics = member.serving("listen-metrics-urls").remove(0);
-    for url in [&client, &metrics] {
+fn client_and_metrics_listeners_serve_health_and_metrics() {
+    let directory = TestDir::new();
+    let mut command = member_command(&directory);
+    command.arg("--listen-metrics-urls=http://127.0.0.1:0");
+    let member = Process::start(command);
+    let client_url = member.wait_for_client_url();
+    let metrics_url = member.wait_for_urls("listen-metrics-urls").remove(0);
+
+    for url in [&client_url, &metrics_url] {
         let (status, body) = get(url, "/metrics");
         assert!(status == 200 && body.contains("etcd_server_has_leader 1"), "{url}: {body}");
-        for (path, wanted) in [
+
+        for (path, expected_body) in [
             ("/health", r#"{"health":"true","reason":""}"#),
             ("/health?serializable=true", r#"{"health":"true","reason":""}"#),
             ("/health?exclude=NOSPACE&serializable=true", r#"{"health":"true","reason":""}"#),
@@ -67,79 +79,92 @@ fn one_client_port_answers_everything() {
             ("/readyz?exclude=data_corruption", "ok\n"),
             ("/readyz/linearizable_read", "ok\n"),
         ] {
-            assert_eq!(get(url, path), (200, wanted.to_owned()), "{url}{path}");
+            assert_eq!(get(url, path), (200, expected_body.to_owned()), "{url}{path}");
         }
-        let verbose = get(url, "/readyz?verbose&exclude=non_learner").1;
+
+        let (_, verbose_body) = get(url, "/readyz?verbose&exclude=non_learner");
         for check in ["data_corruption", "serializable_read", "linearizable_read"] {
-            assert!(verbose.contains(&format!("[+]{check} ok\n")), "{verbose}");
+            assert!(verbose_body.contains(&format!("[+]{check} ok\n")), "{verbose_body}");
         }
-        assert!(!verbose.contains("non_learner") && verbose.ends_with("\nok\n"), "{verbose}");
+        assert!(
+            !verbose_body.contains("non_learner") && verbose_body.ends_with("\nok\n"),
+            "{verbose_body}"
+        );
     }
-    assert_eq!(get(&client, "/version").0, 200);
-    assert_eq!(get(&metrics, "/version").0, 404);
+
+    assert_eq!(get_status(&client_url, "/version"), 200);
+    assert_eq!(get_status(&metrics_url, "/version"), 404);
     member.stop();
 }
 
-/// After a power cut machines come back one by one, and the kubelet ends a member whose liveness
-/// probe is not answered.
+/// After a power outage, machines come back one at a time, and the kubelet kills any member that
+/// does not respond to its liveness probe.
 #[test]
-fn metrics_and_health_answer_before_there_is_a_quorum() {
-    let directory = Directory::new();
-    let start = |program: &mut std::process::Command| {
-        program.args(member_flags(&directory)).args([
+fn metrics_and_health_are_served_without_quorum() {
+    let directory = TestDir::new();
+    let add_flags = |command: &mut std::process::Command| {
+        command.args(member_flags(&directory)).args([
             "--listen-metrics-urls=http://127.0.0.1:0",
             "--initial-advertise-peer-urls=http://127.0.0.1:1",
             "--initial-cluster=m1=http://127.0.0.1:1,m2=http://127.0.0.1:2,m3=http://127.0.0.1:3",
         ]);
     };
-    // The first start creates a member, the second one finds its data.
+
+    // The first iteration creates the member, and the second restarts it.
     for _ in 0..2 {
-        let mut command = ours();
-        start(&mut command);
-        let member = Program::start(command);
-        let line = member.wait_line("now serving peer/client/metrics");
-        let url = |key: &str| line[key][0].as_str().expect("a URL").to_owned();
-        let metrics = url("listen-metrics-urls");
-        assert_eq!(get(&metrics, "/livez"), (200, "ok\n".to_owned()));
-        let healthy = r#"{"health":"true","reason":""}"#.to_owned();
-        assert_eq!(get(&metrics, "/health?serializable=true"), (200, healthy));
-        let leaderless = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n".to_owned();
-        assert_eq!(get(&metrics, "/health"), (503, leaderless));
-        assert_eq!(get(&metrics, "/readyz/data_corruption"), (200, "ok\n".to_owned()));
-        let (status, text) = get(&metrics, "/metrics");
-        assert!(status == 200 && text.contains("\netcd_server_has_leader 0\n"), "{text}");
-        // Clients wait, as with etcd, until the member is part of its cluster.
-        let client = url("listen-client-urls").replace("http://", "");
-        let mut waiting = std::net::TcpStream::connect(client).expect("the port is open");
-        waiting.write_all(b"GET /livez HTTP/1.0\r\n\r\n").expect("the request leaves");
-        waiting.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
-        let silence = waiting.read(&mut [0]).expect_err("nobody answers");
-        assert_eq!(silence.kind(), std::io::ErrorKind::WouldBlock);
+        let mut command = etcd_command();
+        add_flags(&mut command);
+        let member = Process::start(command);
+        let line = member.wait_for_log("now serving peer/client/metrics");
+        let first_url = |key: &str| line[key][0].as_str().expect("the value is a URL").to_owned();
+
+        let metrics_url = first_url("listen-metrics-urls");
+        assert_eq!(get(&metrics_url, "/livez"), (200, "ok\n".to_owned()));
+        let healthy_body = r#"{"health":"true","reason":""}"#.to_owned();
+        assert_eq!(get(&metrics_url, "/health?serializable=true"), (200, healthy_body));
+        let no_leader_body = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n".to_owned();
+        assert_eq!(get(&metrics_url, "/health"), (503, no_leader_body));
+        assert_eq!(get(&metrics_url, "/readyz/data_corruption"), (200, "ok\n".to_owned()));
+        let (status, body) = get(&metrics_url, "/metrics");
+        assert!(status == 200 && body.contains("\netcd_server_has_leader 0\n"), "{body}");
+
+        // As with upstream etcd, clients wait until the member has joined its cluster.
+        let client_address = first_url("listen-client-urls").replace("http://", "");
+        let mut client_socket =
+            std::net::TcpStream::connect(client_address).expect("the port is open");
+        client_socket.write_all(b"GET /livez HTTP/1.0\r\n\r\n").expect("the request is sent");
+        client_socket
+            .set_read_timeout(Some(Duration::from_millis(100)))
+            .expect("the timeout is set");
+        let read_error = client_socket.read(&mut [0]).expect_err("no response arrives");
+        assert_eq!(read_error.kind(), std::io::ErrorKind::WouldBlock);
+
         let lines = member.stop();
         assert!(!lines.iter().any(|line| line.contains("ready to serve client requests")));
     }
 }
 
-/// `--listen-client-http-urls` takes the HTTP endpoints away from the gRPC listener.
+/// With `--listen-client-http-urls`, the client URLs serve only gRPC.
 #[test]
-fn http_may_have_listeners_of_its_own() {
-    let directory = Directory::new();
-    let mut command = ours();
-    command.args(member_flags(&directory)).arg("--listen-client-http-urls=http://127.0.0.1:0");
-    let member = Program::start(command);
-    let grpc = member.client_url();
-    let http = member.serving("listen-client-http-urls").remove(0);
-    assert_eq!(get(&http, "/readyz"), (200, "ok\n".to_owned()));
-    assert_eq!(get(&http, "/version").0, 200);
-    let answer = request(&grpc, "GET", "/version", None);
-    assert!(answer.as_ref().map_or(true, |(status, _)| *status == 404), "{answer:?}");
+fn listen_client_http_urls_moves_http_endpoints_off_grpc_listener() {
+    let directory = TestDir::new();
+    let mut command = member_command(&directory);
+    command.arg("--listen-client-http-urls=http://127.0.0.1:0");
+    let member = Process::start(command);
+    let grpc_url = member.wait_for_client_url();
+    let http_url = member.wait_for_urls("listen-client-http-urls").remove(0);
+
+    assert_eq!(get(&http_url, "/readyz"), (200, "ok\n".to_owned()));
+    assert_eq!(get_status(&http_url, "/version"), 200);
+    let response = request(&grpc_url, "GET", "/version", None);
+    assert!(response.as_ref().map_or(true, |(status, _)| *status == 404), "{response:?}");
     member.stop();
 }
 
 /// A `Host` header with an unknown name indicates DNS rebinding.
 #[test]
-fn hosts_and_origins_are_held_against_their_lists() {
-    for (flags, path, host, origin, wanted) in [
+fn host_whitelist_and_cors_flags_filter_http_requests() {
+    for (flags, path, host, origin, (expected_status, expected_origin)) in [
         (vec![], "/health", "evil.example", None, (200, Some("*"))),
         (vec!["--host-whitelist=a.example"], "/health", "a.example:2379", None, (200, Some("*"))),
         (vec!["--host-whitelist=a.example"], "/health", "evil.example", None, (421, None)),
@@ -147,182 +172,207 @@ fn hosts_and_origins_are_held_against_their_lists() {
         (vec!["--cors=http://a:1"], "/version", "a", Some("http://a:1"), (200, Some("http://a:1"))),
         (vec!["--cors=http://a:1"], "/version", "a", Some("http://b:1"), (200, None)),
     ] {
-        let directory = Directory::new();
-        let mut command = ours();
-        command.args(member_flags(&directory)).args(&flags);
-        let member = Program::start(command);
+        let directory = TestDir::new();
+        let mut command = member_command(&directory);
+        command.args(&flags);
+        let member = Process::start(command);
+
         let mut headers = vec![("Host", host)];
         headers.extend(origin.map(|origin| ("Origin", origin)));
-        let address = member.client_url().replace("http://", "");
-        let answer = mainstay_testing::http::request(&address, "GET", path, &headers, b"");
-        let answer = answer.expect("an answer");
-        assert_eq!(answer.status, wanted.0, "{flags:?}: {}", answer.text());
-        let allowed = answer.header("access-control-allow-origin");
-        assert_eq!(allowed, wanted.1, "{flags:?} {host} {origin:?}: {:?}", answer.headers);
+        let address = member.wait_for_client_url().replace("http://", "");
+        let response = mainstay_testing::http::request(&address, "GET", path, &headers, b"")
+            .expect("the request succeeds");
+
+        assert_eq!(response.status, expected_status, "{flags:?}: {}", response.text());
+        let allowed_origin = response.header("access-control-allow-origin");
+        assert_eq!(
+            allowed_origin, expected_origin,
+            "{flags:?} {host} {origin:?}: {:?}",
+            response.headers
+        );
         member.stop();
     }
 }
 
-/// `--metrics=extensive` adds the histogram, for every method from the start, as etcd does.
+/// As in upstream etcd, the histogram exists for every method even before the first call.
 #[test]
-fn extensive_metrics_time_the_calls() {
-    for (flag, shown) in [("--metrics=basic", false), ("--metrics=extensive", true)] {
-        let directory = Directory::new();
-        let mut command = ours();
-        command.args(member_flags(&directory)).arg(flag);
-        let member = Program::start(command);
-        let (_, text) = get(&member.client_url(), "/metrics");
-        for line in [
+fn extensive_metrics_add_grpc_handling_histogram() {
+    for (flag, has_histogram) in [("--metrics=basic", false), ("--metrics=extensive", true)] {
+        let directory = TestDir::new();
+        let mut command = member_command(&directory);
+        command.arg(flag);
+        let member = Process::start(command);
+
+        let (_, body) = get(&member.wait_for_client_url(), "/metrics");
+        for histogram_line in [
             "# TYPE grpc_server_handling_seconds histogram",
             "grpc_server_handling_seconds_bucket{grpc_method=\"Range\",\
              grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\",le=\"0.005\"} 0",
             "grpc_server_handling_seconds_count{grpc_method=\"Watch\",\
              grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 0",
         ] {
-            assert_eq!(text.lines().any(|other| other == line), shown, "{flag}: {line}");
+            assert_eq!(
+                body.lines().any(|line| line == histogram_line),
+                has_histogram,
+                "{flag}: {histogram_line}"
+            );
         }
         member.stop();
     }
 }
 
-/// Clients of a start without flags connect to 127.0.0.1, whatever `/etc/hosts` lists first. A
-/// member that listens on all addresses does so for IPv4 and IPv6, as with Go.
+/// Clients with default settings connect to 127.0.0.1, whichever address `/etc/hosts` lists first.
+/// As in Go, a wildcard listener accepts both IPv4 and IPv6.
 #[test]
-fn localhost_is_ipv4_and_everywhere_is_both() {
-    let directory = Directory::new();
-    let hosts = directory.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
-    let listen = |url: &str| {
+fn localhost_binds_ipv4_and_wildcard_binds_dual_stack() {
+    let directory = TestDir::new();
+    let hosts_file = directory.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
+    let flags_with_client_url = |url: &str| {
         let mut flags = member_flags(&directory);
         flags.push(format!("--listen-client-urls={url}"));
         flags
     };
-    let script = format!("mount --bind {hosts} /etc/hosts && exec \"$0\" \"$@\"");
+
+    let script = format!("mount --bind {hosts_file} /etc/hosts && exec \"$0\" \"$@\"");
     if let Some(mut command) = namespace(&["-rm"]) {
         command.args(["sh", "-c", &script, env!("CARGO_BIN_EXE_etcd")]);
-        command.args(listen("http://localhost:0"));
-        let member = Program::start(command);
-        let url = member.client_url();
+        command.args(flags_with_client_url("http://localhost:0"));
+        let member = Process::start(command);
+        let url = member.wait_for_client_url();
         assert!(url.starts_with("http://127.0.0.1:"), "{url}");
         member.stop();
     }
-    let mut command = ours();
-    command.args(listen("http://0.0.0.0:0"));
-    let member = Program::start(command);
-    let url = member.client_url();
-    let port = url.rsplit_once(':').expect("a port").1;
-    assert_eq!(get(&format!("http://127.0.0.1:{port}"), "/livez").0, 200);
+
+    let mut command = etcd_command();
+    command.args(flags_with_client_url("http://0.0.0.0:0"));
+    let member = Process::start(command);
+    let url = member.wait_for_client_url();
+    let (_, port) = url.rsplit_once(':').expect("the URL has a port");
+    assert_eq!(get_status(&format!("http://127.0.0.1:{port}"), "/livez"), 200);
     if TcpListener::bind("[::1]:0").is_ok() {
-        assert_eq!(get(&format!("http://[::1]:{port}"), "/livez").0, 200);
+        assert_eq!(get_status(&format!("http://[::1]:{port}"), "/livez"), 200);
     }
     member.stop();
 }
 
 #[test]
 fn unix_sockets_serve_clients_and_metrics() {
-    let directory = Directory::new();
-    let socket = format!("unix://{}", directory.at("clients"));
-    let metrics = format!("unix://{}", directory.at("metrics"));
-    let start = || {
-        let mut command = ours();
-        command.arg("--name=m1").arg(format!("--data-dir={}", directory.at("data"))).args([
-            format!("--listen-client-urls={socket},http://127.0.0.1:0"),
-            format!("--advertise-client-urls={socket}"),
-            format!("--listen-metrics-urls={metrics}"),
+    let directory = TestDir::new();
+    let socket_url = format!("unix://{}", directory.file_path("clients"));
+    let metrics_url = format!("unix://{}", directory.file_path("metrics"));
+    let build_command = || {
+        let mut command = etcd_command();
+        command.arg("--name=m1").arg(format!("--data-dir={}", directory.file_path("data"))).args([
+            format!("--listen-client-urls={socket_url},http://127.0.0.1:0"),
+            format!("--advertise-client-urls={socket_url}"),
+            format!("--listen-metrics-urls={metrics_url}"),
             "--listen-peer-urls=http://127.0.0.1:0".to_owned(),
         ]);
         command
     };
-    let member = Program::start(start());
-    let clients = member.serving("listen-client-urls");
-    assert_eq!(clients.len(), 2);
-    for url in clients.iter().chain([&metrics]) {
+
+    let member = Process::start(build_command());
+    let client_urls = member.wait_for_urls("listen-client-urls");
+    assert_eq!(client_urls.len(), 2);
+    for url in client_urls.iter().chain([&metrics_url]) {
         assert_eq!(get(url, "/livez"), (200, "ok\n".to_owned()), "{url}");
     }
-    // A second start neither removes the first member's socket nor takes it over.
-    let (code, _, stderr) = outcome(start());
+
+    // A second process must not remove or take over the running member's socket.
+    let ProcessOutput { code, stderr, .. } = run_to_exit(build_command());
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("bind: address already in use"), "{stderr}");
-    assert_eq!(get(&socket, "/livez").0, 200);
-    // A socket that a killed member has left does not block the next start.
+    assert_eq!(get_status(&socket_url, "/livez"), 200);
+
+    // A stale socket left by a killed member does not prevent a restart.
     member.signal(rustix::process::Signal::KILL);
-    member.end();
-    assert!(Path::new(&directory.at("clients")).exists());
-    let member = Program::start(start());
-    member.client_url();
-    assert_eq!(get(&socket, "/livez").0, 200);
+    member.wait_for_exit();
+    assert!(Path::new(&directory.file_path("clients")).exists());
+    let member = Process::start(build_command());
+    member.wait_until_ready();
+    assert_eq!(get_status(&socket_url, "/livez"), 200);
     member.stop();
 }
 
 #[test]
-fn http_and_https_share_a_port() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    // Both URLs have to name the port, so the test selects one first.
-    let port = mainstay_testing::free_ports().0;
-    let plain = format!("http://127.0.0.1:{port}");
-    let secure = format!("https://127.0.0.1:{port}");
-    let mut command = ours();
-    command.arg("--name=m1").arg(format!("--data-dir={}", directory.at("data"))).args([
-        format!("--listen-client-urls={plain},{secure}"),
-        format!("--advertise-client-urls={plain},{secure}"),
+fn http_and_https_client_urls_can_share_port() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    // Both URLs must specify the same port, so port 0 cannot be used.
+    let (port, _) = mainstay_testing::free_ports();
+    let http_url = format!("http://127.0.0.1:{port}");
+    let https_url = format!("https://127.0.0.1:{port}");
+    let mut command = etcd_command();
+    command.arg("--name=m1").arg(format!("--data-dir={}", directory.file_path("data"))).args([
+        format!("--listen-client-urls={http_url},{https_url}"),
+        format!("--advertise-client-urls={http_url},{https_url}"),
         "--listen-peer-urls=http://127.0.0.1:0".to_owned(),
-        format!("--cert-file={}", pki.at("server.crt")),
-        format!("--key-file={}", pki.at("server.key")),
+        format!("--cert-file={}", pki.file_path("server.crt")),
+        format!("--key-file={}", pki.file_path("server.key")),
     ]);
-    let member = Program::start(command);
-    member.wait_line("ignoring key and cert files for client url");
-    member.client_url();
-    let ok = (200, r#"{"health":"true","reason":""}"#.to_owned());
-    assert_eq!(get(&plain, "/health"), ok);
-    assert_eq!(request(&secure, "GET", "/health", Some(&pki.trust(None))).expect("an answer"), ok);
+    let member = Process::start(command);
+    member.wait_for_log("ignoring key and cert files for client url");
+    member.wait_until_ready();
+
+    let healthy_response = (200, r#"{"health":"true","reason":""}"#.to_owned());
+    assert_eq!(get(&http_url, "/health"), healthy_response);
+    assert_eq!(
+        request(&https_url, "GET", "/health", Some(&pki.tls_client(None)))
+            .expect("the request succeeds"),
+        healthy_response
+    );
     member.stop();
 }
 
-/// The start fails as in etcd, in Go's words, before it makes a directory. The next start may
-/// choose another identity.
+/// Startup fails with the same message as upstream, and creates no data directory, so the next
+/// attempt can still choose a different identity.
 #[test]
-fn an_address_in_use_stops_the_start_before_it_founds_anything() {
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let taken = taken.local_addr().map(|address| (address, taken)).expect("bound");
-    let wanted = format!("listen tcp {}: bind: address already in use", taken.0);
-    let flags = |directory: &Directory, which: &str| {
+fn address_in_use_fails_startup_before_creating_data_dir() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is available");
+    let busy_address = listener.local_addr().expect("the listener is bound");
+    let expected_error = format!("listen tcp {busy_address}: bind: address already in use");
+    let conflicting_flags = |directory: &TestDir, listener_kind: &str| {
         let mut flags = member_flags(directory);
-        flags.push(format!("--listen-{which}-urls=http://{}", taken.0));
+        flags.push(format!("--listen-{listener_kind}-urls=http://{busy_address}"));
         flags
     };
-    for which in ["client", "peer", "metrics"] {
-        let directory = Directory::new();
-        let mut command = ours();
-        command.args(flags(&directory, which));
-        let (code, _, stderr) = outcome(command);
+
+    for listener_kind in ["client", "peer", "metrics"] {
+        let directory = TestDir::new();
+        let mut command = etcd_command();
+        command.args(conflicting_flags(&directory, listener_kind));
+        let ProcessOutput { code, stderr, .. } = run_to_exit(command);
         assert_eq!(code, 1, "{stderr}");
-        assert!(stderr.contains(&wanted), "{stderr}");
-        assert!(!Path::new(&directory.at("data")).exists());
+        assert!(stderr.contains(&expected_error), "{stderr}");
+        assert!(!Path::new(&directory.file_path("data")).exists());
     }
-    let Some(real) = real_program(RealProgram::Etcd) else { return };
-    for which in ["client", "peer"] {
-        let directory = Directory::new();
-        let mut command = std::process::Command::new(&real);
-        command.env_clear().args(flags(&directory, which));
-        let (code, _, stderr) = outcome(command);
+
+    let Some(upstream_binary) = real_program(RealProgram::Etcd) else { return };
+    for listener_kind in ["client", "peer"] {
+        let directory = TestDir::new();
+        let mut command = std::process::Command::new(&upstream_binary);
+        command.env_clear().args(conflicting_flags(&directory, listener_kind));
+        let ProcessOutput { code, stderr, .. } = run_to_exit(command);
         assert_eq!(code, 1, "{stderr}");
-        assert!(stderr.contains(&wanted), "{stderr}");
-        assert!(!Path::new(&directory.at("data")).exists());
+        assert!(stderr.contains(&expected_error), "{stderr}");
+        assert!(!Path::new(&directory.file_path("data")).exists());
     }
 }
 
 #[test]
-fn an_encrypted_listener_needs_its_certificate() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    let data = format!("--data-dir={}", directory.at("data"));
-    let missing = format!("--cert-file={}", directory.at("no.crt"));
-    let pair = [pki.at("server.crt"), pki.at("peer.key")];
-    let crossed = [format!("--cert-file={}", pair[0]), format!("--key-file={}", pair[1])];
-    let https = ["--listen-client-urls=https://127.0.0.1:0", "--advertise-client-urls=https://a:1"];
+fn https_listener_without_valid_key_pair_fails_startup() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let data_dir_flag = format!("--data-dir={}", directory.file_path("data"));
+    let missing_cert_flag = format!("--cert-file={}", directory.file_path("no.crt"));
+    let cert_flag = format!("--cert-file={}", pki.file_path("server.crt"));
+    let wrong_key_flag = format!("--key-file={}", pki.file_path("peer.key"));
+    let https_flags =
+        ["--listen-client-urls=https://127.0.0.1:0", "--advertise-client-urls=https://a:1"];
+
     let cases: [(Vec<&str>, &str); 5] = [
         (
-            https.to_vec(),
+            https_flags.to_vec(),
             "TLS key/cert (--cert-file, --key-file) must be provided for client url \
              https://127.0.0.1:0 with HTTPS scheme",
         ),
@@ -334,14 +384,18 @@ fn an_encrypted_listener_needs_its_certificate() {
             vec!["--listen-metrics-urls=https://127.0.0.1:0"],
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         ),
-        ([https.to_vec(), vec![&missing, &crossed[1]]].concat(), "no.crt"),
-        ([https.to_vec(), crossed.iter().map(String::as_str).collect()].concat(), "server.crt"),
+        ([https_flags, [&missing_cert_flag, &wrong_key_flag]].concat(), "no.crt"),
+        ([https_flags, [&cert_flag, &wrong_key_flag]].concat(), "server.crt"),
     ];
-    for (args, gist) in cases {
-        let mut command = ours();
-        command.arg(&data).args(args);
-        let (code, _, stderr) = outcome(command);
-        assert!(code == 1 && stderr.contains(gist), "{code}: no {gist} in {stderr}");
-        assert!(!Path::new(&directory.at("data")).exists());
+
+    for (args, expected_error) in cases {
+        let mut command = etcd_command();
+        command.arg(&data_dir_flag).args(args);
+        let ProcessOutput { code, stderr, .. } = run_to_exit(command);
+        assert!(
+            code == 1 && stderr.contains(expected_error),
+            "{code}: no {expected_error} in {stderr}"
+        );
+        assert!(!Path::new(&directory.file_path("data")).exists());
     }
 }

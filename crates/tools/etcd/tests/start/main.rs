@@ -1,21 +1,21 @@
-//! Tests of the built `etcd` from outside: configuration, log, listeners and exit codes.
+//! Black-box tests of the `etcd` binary: configuration, logging, listeners and exit codes.
 //!
-//! Members listen on port 0 and tests read the ports from their logs, so that nothing depends on
-//! other programs of the machine. Where `MAINSTAY_ETCD_3516` names a real etcd, its behaviour is
-//! compared with ours.
+//! Members listen on port 0, and the tests read the ports from the log, so that they do not
+//! conflict with other processes. If `MAINSTAY_ETCD_3516` points to an upstream binary, its
+//! behavior is compared with Mainstay's. The shared helpers are in `process` and `http`.
 
 mod auto_tls;
+mod config_sources;
 mod directory;
 mod gateway;
 mod go_runtime;
 mod grpc_proxy;
 mod http;
+mod invalid_flags;
 mod kubeadm;
 mod limits;
 mod listeners;
-mod program;
-mod refusals;
+mod process;
 mod service;
-mod sources;
 mod terminal;
 mod tls;

@@ -1,16 +1,18 @@
-//! Output of a start without flags on a terminal, and of one whose log is collected.
+//! Tests of the greeting shown on a terminal, and of log formats and outputs.
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use mainstay_testing::{namespace, tool, until};
 
-use super::http::get;
-use super::program::{Directory, Program, member_flags, ours, warns_of_slowness};
+use super::http::get_status;
+use super::process::{
+    Process, TestDir, etcd_command, is_slowness_warning, member_command, member_flags,
+};
 
-/// Returns a start without any flag, in a network namespace of its own, because another member of
-/// this machine may use etcd's default ports. `None` where the machine allows no such namespace.
-fn start_without_flags(directory: &Directory) -> Option<std::process::Command> {
+/// Returns a command that runs `etcd` without flags in a new network namespace, since the default
+/// ports may be in use on this machine. Returns `None` if namespaces are unavailable.
+fn command_without_flags(directory: &TestDir) -> Option<std::process::Command> {
     tool("ip")?;
     let mut command = namespace(&["-rn"])?;
     command.args(["sh", "-c", "ip link set lo up && exec \"$0\"", env!("CARGO_BIN_EXE_etcd")]);
@@ -20,98 +22,120 @@ fn start_without_flags(directory: &Directory) -> Option<std::process::Command> {
 }
 
 #[test]
-fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
-    let directory = Directory::new();
-    for made in ["new", "existing"] {
-        let Some(command) = start_without_flags(&directory) else { return };
-        let member = Program::start_on_terminal(command);
-        member.wait("invitation", |lines| {
+fn startup_without_flags_on_terminal_prints_greeting_instead_of_logs() {
+    let directory = TestDir::new();
+    for data_dir_state in ["new", "existing"] {
+        let Some(command) = command_without_flags(&directory) else { return };
+        let member = Process::start_on_terminal(command);
+        member.wait_for("greeting", |lines| {
             lines.iter().any(|line| line.contains("Press Ctrl-C to stop")).then_some(())
         });
         assert!(directory.path().join("default.etcd/member/snap/db").is_file());
+
         member.signal(Signal::INT);
-        let (_, mut lines) = member.end();
-        lines.retain(|line| !warns_of_slowness(line));
-        let text = lines.join("\n");
-        assert!(lines.len() < 20, "{text}");
-        for part in [
+        let (_, mut lines) = member.wait_for_exit();
+        lines.retain(|line| !is_slowness_warning(line));
+        let output = lines.join("\n");
+        assert!(lines.len() < 20, "{output}");
+        for substring in [
             "etcd 3.7.5 (Mainstay",
             "default.etcd",
-            made,
+            data_dir_state,
             "http://localhost:2379",
             "etcdctl put greeting hello",
             "etcdctl get greeting",
         ] {
-            assert!(text.contains(part), "no {part} in\n{text}");
+            assert!(output.contains(substring), "no {substring} in\n{output}");
         }
-        assert!(!text.contains('{'), "log lines beside the greeting:\n{text}");
+        assert!(!output.contains('{'), "log lines mixed with the greeting:\n{output}");
     }
 }
 
 #[test]
-fn a_bare_start_elsewhere_logs_json() {
-    let directory = Directory::new();
-    let Some(command) = start_without_flags(&directory) else { return };
-    let member = Program::start(command);
-    let urls = member.serving("listen-client-urls");
+fn startup_without_flags_or_terminal_logs_json() {
+    let directory = TestDir::new();
+    let Some(command) = command_without_flags(&directory) else { return };
+    let member = Process::start(command);
+    let urls = member.wait_for_urls("listen-client-urls");
     assert!(urls.iter().all(|url| url.ends_with(":2379")), "{urls:?}");
-    let lines = member.stop();
-    lines.iter().for_each(|line| check_shape(line));
+
+    for line in member.stop() {
+        assert_json_log_format(&line);
+    }
 }
 
-/// A start with flags logs JSON, on a terminal too, and without colours.
+/// The output must be plain JSON, without color codes.
 #[test]
-fn a_start_with_flags_on_a_terminal_logs_json() {
-    let directory = Directory::new();
-    let mut command = ours();
-    command.args(member_flags(&directory));
-    let member = Program::start_on_terminal(command);
-    member.client_url();
-    let lines = member.stop();
-    lines.iter().for_each(|line| check_shape(line.trim_end_matches('\r')));
+fn startup_with_flags_on_terminal_logs_json() {
+    let directory = TestDir::new();
+    let command = member_command(&directory);
+    let member = Process::start_on_terminal(command);
+    member.wait_until_ready();
+
+    for line in member.stop() {
+        assert_json_log_format(line.trim_end_matches('\r'));
+    }
 }
 
-/// One object per line with a level, a time as Go writes it, a caller and a message.
-fn check_shape(line: &str) {
-    let json: Json = serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"));
-    let text = |key: &str| json[key].as_str().unwrap_or_else(|| panic!("no {key} in {line}"));
-    assert!(matches!(text("level"), "info" | "warn"), "{line}");
-    assert!(!text("msg").is_empty(), "{line}");
-    let (file, number) = text("caller").rsplit_once(':').expect("file:line");
-    assert!(file.ends_with(".rs") && number.parse::<u32>().is_ok(), "{line}");
-    let form = "0000-00-00T00:00:00.000000Z";
-    let digits = |c: char| if c.is_ascii_digit() { '0' } else { c };
-    assert_eq!(text("ts").chars().map(digits).collect::<String>(), form, "{line}");
+/// Asserts that a line is a JSON object with a level, a Go-style timestamp, a caller and a message.
+fn assert_json_log_format(line: &str) {
+    let json: Json = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    let string_field =
+        |key: &str| json[key].as_str().unwrap_or_else(|| panic!("no {key} in {line}"));
+    assert!(matches!(string_field("level"), "info" | "warn"), "{line}");
+    assert!(!string_field("msg").is_empty(), "{line}");
+
+    let (file, line_number) = string_field("caller").rsplit_once(':').expect("file:line");
+    assert!(file.ends_with(".rs") && line_number.parse::<u32>().is_ok(), "{line}");
+
+    let timestamp_pattern = "0000-00-00T00:00:00.000000Z";
+    let mask_digit = |c: char| if c.is_ascii_digit() { '0' } else { c };
+    assert_eq!(
+        string_field("ts").chars().map(mask_digit).collect::<String>(),
+        timestamp_pattern,
+        "{line}"
+    );
 }
 
 #[test]
-fn log_outputs_levels_and_forms() {
-    let directory = Directory::new();
-    let log = directory.at("etcd.log");
-    let mut command = ours();
-    command.args(member_flags(&directory)).args([
-        &format!("--log-outputs=stderr,{log}"),
+fn console_log_format_writes_same_lines_to_stderr_and_file() {
+    let directory = TestDir::new();
+    let log_path = directory.file_path("etcd.log");
+    let mut command = member_command(&directory);
+    command.args([
+        &format!("--log-outputs=stderr,{log_path}"),
         "--log-format=console",
         "--enable-log-rotation",
         "--log-rotation-config-json={\"maxsize\": 1}",
     ]);
-    let member = Program::start(command);
-    let ready = member.wait("readiness", |lines| {
+
+    let member = Process::start(command);
+    let ready_line = member.wait_for("readiness", |lines| {
         lines.iter().find(|line| line.contains("ready to serve client requests")).cloned()
     });
-    assert_eq!(ready.split('\t').count(), 4, "{ready}");
-    let lines = member.stop();
-    let kept = std::fs::read_to_string(&log).expect("the log file");
-    assert_eq!(kept.lines().collect::<Vec<_>>(), lines);
+    assert_eq!(ready_line.split('\t').count(), 4, "{ready_line}");
 
-    let mut command = ours();
+    let lines = member.stop();
+    let file_contents = std::fs::read_to_string(&log_path).expect("the log file exists");
+    assert_eq!(file_contents.lines().collect::<Vec<_>>(), lines);
+}
+
+#[test]
+fn log_level_error_silences_normal_restart() {
+    let directory = TestDir::new();
+    let member = Process::start(member_command(&directory));
+    member.wait_until_ready();
+    member.stop();
+
+    let mut command = etcd_command();
     command.current_dir(directory.path()).args(member_flags(&directory));
     command.args(["--log-level=error", "--listen-metrics-urls=unix://m"]);
-    let member = Program::start(command);
+    let member = Process::start(command);
+
     // The member logs nothing, so the test waits for the socket.
-    until("a metrics listener", || {
-        std::os::unix::net::UnixStream::connect(directory.at("m")).is_ok()
+    until("the metrics listener is open", || {
+        std::os::unix::net::UnixStream::connect(directory.file_path("m")).is_ok()
     });
-    assert_eq!(get(&format!("unix://{}", directory.at("m")), "/livez").0, 200);
+    assert_eq!(get_status(&format!("unix://{}", directory.file_path("m")), "/livez"), 200);
     assert_eq!(member.stop(), Vec::<String>::new());
 }

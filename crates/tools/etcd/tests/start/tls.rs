@@ -1,54 +1,57 @@
-//! TLS listeners: accepted and refused certificates, the log lines of refusals, and changed files.
+//! Tests of TLS listeners: which certificates they accept, how they log rejections, and how they
+//! reload changed files.
 
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SerialNumber, date_time_ymd};
 
-use super::http::{Pki, Trust, get, request};
-use super::program::{Directory, Program, ours};
+use super::http::{TestPki, TlsClient, get, get_status, request};
+use super::process::{Process, TestDir, etcd_command};
 
-/// Flags of a single member that encrypts all connections and requires certificates, with a plain
-/// listener for metrics.
-pub(crate) fn flags(directory: &Directory, pki: &Pki) -> Vec<String> {
-    let at = |name: &str| pki.at(name);
+/// Returns the flags for a single member that requires mutual TLS from clients and peers, and
+/// serves metrics in plaintext.
+pub(crate) fn mutual_tls_flags(directory: &TestDir, pki: &TestPki) -> Vec<String> {
     vec![
         "--name=m1".to_owned(),
-        format!("--data-dir={}", directory.at("data")),
+        format!("--data-dir={}", directory.file_path("data")),
         "--listen-client-urls=https://127.0.0.1:0".to_owned(),
         "--advertise-client-urls=https://127.0.0.1:0".to_owned(),
         "--listen-peer-urls=https://127.0.0.1:0".to_owned(),
         "--initial-advertise-peer-urls=https://127.0.0.1:2380".to_owned(),
         "--initial-cluster=m1=https://127.0.0.1:2380".to_owned(),
         "--listen-metrics-urls=http://127.0.0.1:0".to_owned(),
-        format!("--cert-file={}", at("server.crt")),
-        format!("--key-file={}", at("server.key")),
-        format!("--trusted-ca-file={}", at("ca.crt")),
+        format!("--cert-file={}", pki.file_path("server.crt")),
+        format!("--key-file={}", pki.file_path("server.key")),
+        format!("--trusted-ca-file={}", pki.file_path("ca.crt")),
         "--client-cert-auth".to_owned(),
-        format!("--peer-cert-file={}", at("peer.crt")),
-        format!("--peer-key-file={}", at("peer.key")),
-        format!("--peer-trusted-ca-file={}", at("ca.crt")),
+        format!("--peer-cert-file={}", pki.file_path("peer.crt")),
+        format!("--peer-key-file={}", pki.file_path("peer.key")),
+        format!("--peer-trusted-ca-file={}", pki.file_path("ca.crt")),
         "--peer-client-cert-auth".to_owned(),
     ]
 }
 
-fn start(directory: &Directory, pki: &Pki, more: &[String]) -> Program {
-    let mut command = ours();
-    command.args(flags(directory, pki)).args(more);
-    let member = Program::start(command);
-    member.wait_line("ready to serve client requests");
+fn start_member(directory: &TestDir, pki: &TestPki, extra_flags: &[String]) -> Process {
+    let mut command = etcd_command();
+    command.args(mutual_tls_flags(directory, pki)).args(extra_flags);
+    let member = Process::start(command);
+    member.wait_for_log("ready to serve client requests");
     member
 }
 
-/// Returns the errors of all log lines with this message.
-fn errors(lines: &[String], message: &str) -> Vec<String> {
-    let json = lines.iter().filter_map(|l| serde_json::from_str::<serde_json::Value>(l).ok());
-    let of = json.filter(|line| line["msg"] == message);
-    of.map(|line| line["error"].as_str().unwrap_or_default().to_owned()).collect()
+/// Returns the `error` field of every log line with the given message.
+fn logged_errors(lines: &[String], message: &str) -> Vec<String> {
+    lines
+        .iter()
+        .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
+        .filter(|line| line["msg"] == message)
+        .map(|line| line["error"].as_str().unwrap_or_default().to_owned())
+        .collect()
 }
 
-const ON_PEERS: &str = "rejected connection on peer endpoint";
-const ON_CLIENTS: &str = "rejected connection on client endpoint";
+const PEER_REJECTION_MESSAGE: &str = "rejected connection on peer endpoint";
+const CLIENT_REJECTION_MESSAGE: &str = "rejected connection on client endpoint";
 
-/// Every path of a peer listener.
-const OF_PEERS: [(&str, &str); 11] = [
+/// The method and path of every route on a peer listener.
+const PEER_ROUTES: [(&str, &str); 11] = [
     ("POST", "/raft"),
     ("POST", "/raft/snapshot"),
     ("GET", "/raft/stream/message/1"),
@@ -62,61 +65,77 @@ const OF_PEERS: [(&str, &str); 11] = [
     ("GET", "/downgrade/enabled"),
 ];
 
-/// The peer listener refuses clients without a certificate of the members' CA, and
-/// certificates for clients alone.
+/// A peer's certificate must be signed by the cluster's CA, and must not be a client-only one.
 #[test]
-fn the_peer_listener_refuses_clients_that_are_no_members() {
-    let directory = Directory::new();
-    let elsewhere = Directory::new();
-    let pki = Pki::new(&directory);
-    let theirs = Pki::new(&elsewhere);
-    let usages = |all: &[ExtendedKeyUsagePurpose], name| {
-        pki.issue(name, |params| params.extended_key_usages = all.to_vec());
-    };
+fn peer_listener_rejects_missing_untrusted_and_client_only_certificates() {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-    usages(&[ServerAuth, ClientAuth], "peer");
-    // kubeadm makes this certificate: for clients alone, and without a host name.
+
+    let directory = TestDir::new();
+    let foreign_directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let foreign_pki = TestPki::new(&foreign_directory);
+    pki.issue("peer", |params| params.extended_key_usages = vec![ServerAuth, ClientAuth]);
+    // kubeadm issues this certificate for client authentication only, without a host name.
     pki.issue("apiserver-etcd-client", |params| {
         params.extended_key_usages = vec![ClientAuth];
         params.subject_alt_names.clear();
     });
-    let member = start(&directory, &pki, &[]);
-    let peers = member.serving("listen-peer-urls").remove(0);
-    let stranger = Trust::of(pki.at("ca.crt"), (theirs.at("peer.crt"), theirs.at("peer.key")));
-    for (method, path) in OF_PEERS {
-        for who in [&pki.trust(None), &stranger, &pki.trust(Some("apiserver-etcd-client"))] {
-            let answer = request(&peers, method, path, Some(who));
-            assert!(answer.is_err(), "{method} {path}: {answer:?}");
+    let member = start_member(&directory, &pki, &[]);
+    let peer_url = member.wait_for_urls("listen-peer-urls").remove(0);
+
+    let untrusted_client = TlsClient::new(
+        pki.file_path("ca.crt"),
+        foreign_pki.file_path("peer.crt"),
+        foreign_pki.file_path("peer.key"),
+    );
+    for (method, path) in PEER_ROUTES {
+        for tls_client in [
+            &pki.tls_client(None),
+            &untrusted_client,
+            &pki.tls_client(Some("apiserver-etcd-client")),
+        ] {
+            let response = request(&peer_url, method, path, Some(tls_client));
+            assert!(response.is_err(), "{method} {path}: {response:?}");
         }
         // An unencrypted request gets no response.
-        let plain = request(&peers.replace("https://", "http://"), method, path, None);
-        assert!(plain.is_err(), "{method} {path}: {plain:?}");
+        let plaintext_response =
+            request(&peer_url.replace("https://", "http://"), method, path, None);
+        assert!(plaintext_response.is_err(), "{method} {path}: {plaintext_response:?}");
     }
-    let one = pki.trust(Some("peer"));
-    let (status, body) = request(&peers, "GET", "/version", Some(&one)).expect("a member is heard");
+
+    let peer_client = pki.tls_client(Some("peer"));
+    let (status, body) =
+        request(&peer_url, "GET", "/version", Some(&peer_client)).expect("a peer is accepted");
     assert!(status == 200 && body.contains("etcdserver"), "{status} {body}");
-    // A member of another cluster is refused by its cluster id.
-    assert_eq!(request(&peers, "POST", "/raft", Some(&one)).expect("an answer").0, 412);
+    // Even with a valid certificate, a Raft message needs the right cluster ID.
+    let (status, _) =
+        request(&peer_url, "POST", "/raft", Some(&peer_client)).expect("the request succeeds");
+    assert_eq!(status, 412);
+
     let lines = member.stop();
-    let told = errors(&lines, ON_PEERS);
-    assert_eq!(told.len(), 4 * OF_PEERS.len(), "a line for each: {told:#?}");
-    for (text, count) in [
+    let errors = logged_errors(&lines, PEER_REJECTION_MESSAGE);
+    assert_eq!(errors.len(), 4 * PEER_ROUTES.len(), "expected one line per rejection: {errors:#?}");
+    for (error_prefix, count_per_route) in [
         ("tls: client didn't provide a certificate", 1),
         ("tls: failed to verify certificate: x509: certificate signed by unknown authority", 1),
         ("client certificate authentication failed", 1),
         ("tls: first record does not look like a TLS handshake", 1),
     ] {
-        let found = told.iter().filter(|error| error.starts_with(text)).count();
-        assert_eq!(found, count * OF_PEERS.len(), "{text}: {told:#?}");
+        let actual_count = errors.iter().filter(|error| error.starts_with(error_prefix)).count();
+        assert_eq!(
+            actual_count,
+            count_per_route * PEER_ROUTES.len(),
+            "{error_prefix}: {errors:#?}"
+        );
     }
 }
 
-/// TLS on a plain listener, and plain HTTP on a TLS listener, cost one log line each.
+/// Covers protocol mismatches in both directions, invalid certificates and an untrusted CA.
 #[test]
-fn mistakes_with_encryption_cost_a_line() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    let more = ["--client-cert-allowed-hostname=api.example,localhost".to_owned()];
+fn each_failed_client_handshake_logs_one_error() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let extra_flags = ["--client-cert-allowed-hostname=api.example,localhost".to_owned()];
     pki.issue("other", |params| {
         params.subject_alt_names.clear();
         params.distinguished_name.push(DnType::CommonName, "localhost");
@@ -125,147 +144,178 @@ fn mistakes_with_encryption_cost_a_line() {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2021, 1, 1);
     });
-    let member = start(&directory, &pki, &more);
-    let client = member.client_url();
-    let metrics = member.serving("listen-metrics-urls").remove(0);
-    let plain = client.replace("https://", "http://");
-    assert!(request(&plain, "GET", "/health", None).is_err());
-    let secure = metrics.replace("http://", "https://");
-    assert!(request(&secure, "GET", "/health", Some(&pki.trust(None))).is_err());
-    // A common name does not count as a host (Go's rule since 1.15).
+    let member = start_member(&directory, &pki, &extra_flags);
+    let client_url = member.wait_for_client_url();
+    let metrics_url = member.wait_for_urls("listen-metrics-urls").remove(0);
+
+    let client_http_url = client_url.replace("https://", "http://");
+    assert!(request(&client_http_url, "GET", "/health", None).is_err());
+    let metrics_https_url = metrics_url.replace("http://", "https://");
+    assert!(request(&metrics_https_url, "GET", "/health", Some(&pki.tls_client(None))).is_err());
+
+    // As in Go 1.15 and later, the common name does not count as a host name.
     for name in ["other", "expired"] {
         assert!(
-            request(&client, "GET", "/health", Some(&pki.trust(Some(name)))).is_err(),
+            request(&client_url, "GET", "/health", Some(&pki.tls_client(Some(name)))).is_err(),
             "{name}"
         );
     }
-    let good = request(&client, "GET", "/health", Some(&pki.trust(Some("client"))));
-    assert_eq!(good.expect("an answer").0, 200);
-    let elsewhere = Directory::new();
-    let theirs = Pki::new(&elsewhere);
-    assert!(request(&client, "GET", "/health", Some(&theirs.trust(None))).is_err());
+    let response = request(&client_url, "GET", "/health", Some(&pki.tls_client(Some("client"))));
+    let (status, _) = response.expect("the request succeeds");
+    assert_eq!(status, 200);
+
+    let foreign_directory = TestDir::new();
+    let foreign_pki = TestPki::new(&foreign_directory);
+    assert!(request(&client_url, "GET", "/health", Some(&foreign_pki.tls_client(None))).is_err());
     // The last error is logged when the client's alert arrives.
-    member.wait("an alert", |lines| {
+    member.wait_for("TLS alert", |lines| {
         lines.iter().any(|line| line.contains("remote error")).then_some(())
     });
-    let mut told = errors(&member.stop(), ON_CLIENTS);
+
+    let mut errors = logged_errors(&member.stop(), CLIENT_REJECTION_MESSAGE);
     // Several threads complete handshakes, so the order of the lines varies.
-    told.sort();
-    // The texts are Go's, followed by the names of the certificates at fault.
-    let wanted = [
+    errors.sort();
+    // Each error starts with Go's message, which may be followed by the certificate's names.
+    let expected_prefixes = [
         "a TLS handshake on a plain listener",
         "client certificate authentication failed",
         "remote error: tls: unknown certificate authority",
         "tls: failed to verify certificate: x509: certificate has expired or is not yet valid",
         "tls: first record does not look like a TLS handshake",
     ];
-    let begins = |(told, wanted): (&String, &str)| told.starts_with(wanted);
-    assert!(told.len() == wanted.len() && told.iter().zip(wanted).all(begins), "{told:#?}");
+    assert_eq!(errors.len(), expected_prefixes.len(), "{errors:#?}");
+    for (error, prefix) in errors.iter().zip(expected_prefixes) {
+        assert!(error.starts_with(prefix), "{errors:#?}");
+    }
 }
 
-/// The log names an unusable file once, and the member keeps its last good certificates.
 #[test]
-fn broken_files_are_told_once_and_change_nothing() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
-    pki.revoke("list.crl", &[]);
-    let more = [format!("--client-crl-file={}", pki.at("list.crl"))];
-    let member = start(&directory, &pki, &more);
-    let client = member.client_url();
-    let metrics = member.serving("listen-metrics-urls").remove(0);
-    // The test breaks the CA's file, too, so the client keeps a copy.
-    let authority = std::fs::read(pki.at("ca.crt")).expect("it is there");
-    pki.write("known.crt", &authority);
-    let who = Trust::of(pki.at("known.crt"), (pki.at("client.crt"), pki.at("client.key")));
-    let health = || request(&client, "GET", "/health", Some(&who));
-    let failures = || {
-        let (_, text) = get(&metrics, "/metrics");
-        let line = "mainstay_tls_reload_failures_total{side=\"client\"} ";
-        let count = text.lines().find_map(|l| l.strip_prefix(line)?.parse::<u64>().ok());
-        count.unwrap_or_else(|| panic!("no {line} in {text}"))
+fn tls_reload_logs_invalid_file_once_and_keeps_old_certificates() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    pki.write_crl("list.crl", &[]);
+    let extra_flags = [format!("--client-crl-file={}", pki.file_path("list.crl"))];
+    let member = start_member(&directory, &pki, &extra_flags);
+    let client_url = member.wait_for_client_url();
+    let metrics_url = member.wait_for_urls("listen-metrics-urls").remove(0);
+
+    // The test also corrupts the CA file, so the client uses a copy.
+    let ca_cert = std::fs::read(pki.file_path("ca.crt")).expect("the file exists");
+    pki.write("known.crt", &ca_cert);
+    let tls_client = TlsClient::new(
+        pki.file_path("known.crt"),
+        pki.file_path("client.crt"),
+        pki.file_path("client.key"),
+    );
+    let get_health = || request(&client_url, "GET", "/health", Some(&tls_client));
+    let count_reload_failures = || {
+        let (_, metrics) = get(&metrics_url, "/metrics");
+        let metric_prefix = "mainstay_tls_reload_failures_total{side=\"client\"} ";
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix(metric_prefix)?.parse::<u64>().ok());
+        count.unwrap_or_else(|| panic!("no {metric_prefix} in {metrics}"))
     };
-    let broken = [
+
+    let invalid_files = [
         ("server.crt", &b"nothing"[..]),
         ("list.crl", b"nothing"),
         ("ca.crt", b"-----BEGIN CERTIFICATE-----\n"),
         ("server.key", b""),
     ];
-    for (told, (name, bytes)) in (0_u64..).zip(broken) {
-        let good = std::fs::read(pki.at(name)).expect("it is there");
-        pki.write(name, bytes);
-        // A broken file is logged once, with connections or without.
-        while failures() == told {
-            assert_eq!(health().expect("an answer").0, 200, "{name}");
+    for (previous_failures, (name, invalid_contents)) in (0_u64..).zip(invalid_files) {
+        let original_contents = std::fs::read(pki.file_path(name)).expect("the file exists");
+        pki.write(name, invalid_contents);
+        // Requests succeed before and after the failed reload, and do not log it again.
+        while count_reload_failures() == previous_failures {
+            let (status, _) = get_health().expect("the request succeeds");
+            assert_eq!(status, 200, "{name}");
         }
         for _ in 0..3 {
-            assert_eq!(health().expect("an answer").0, 200, "{name}");
+            let (status, _) = get_health().expect("the request succeeds");
+            assert_eq!(status, 200, "{name}");
         }
-        pki.write(name, &good);
+        pki.write(name, &original_contents);
     }
+
     let lines = member.stop();
-    // The peer side shares the CA, and sees the broken file only if a periodic check falls
-    // into that moment.
-    let of_clients = || lines.iter().filter(|line| !line.contains("--peer-"));
-    let kept = |message: &str| of_clients().filter(|line| line.contains(message)).count();
-    assert_eq!(kept("kept the old certificates"), 3, "{lines:#?}");
-    assert_eq!(kept("kept the previous certificate revocation list"), 1, "{lines:#?}");
+    // Ignore the peer listener. It shares the CA file, but notices the corruption only if its
+    // periodic check happens to run at that moment.
+    let client_lines = || lines.iter().filter(|line| !line.contains("--peer-"));
+    let count_client_lines =
+        |message: &str| client_lines().filter(|line| line.contains(message)).count();
+    assert_eq!(count_client_lines("kept the old certificates"), 3, "{lines:#?}");
+    assert_eq!(
+        count_client_lines("kept the previous certificate revocation list"),
+        1,
+        "{lines:#?}"
+    );
     for name in ["--cert-file ", "--trusted-ca-file ", "--key-file ", "list.crl"] {
-        let named = |line: &&String| line.contains("kept the ") && line.contains(name);
-        assert_eq!(lines.iter().filter(named).count(), 1, "{name}: {lines:#?}");
+        let mentions_file = |line: &&String| line.contains("kept the ") && line.contains(name);
+        assert_eq!(lines.iter().filter(mentions_file).count(), 1, "{name}: {lines:#?}");
     }
 }
 
-/// Two members close their connections within seconds after one of them is revoked.
+/// Revocation also affects established connections, which are closed within seconds.
 #[test]
-fn a_revoked_member_is_cut_off() {
-    let directory = Directory::new();
-    let pki = Pki::new(&directory);
+fn revoked_peer_is_disconnected_until_revocation_is_withdrawn() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
     pki.issue("peer2", |params| {
         params.serial_number = Some(SerialNumber::from_slice(&[0x99, 7, 7]));
     });
-    pki.revoke("list.crl", &[]);
-    let (first, second) = mainstay_testing::free_ports();
-    let peers = [first, second].map(|port| format!("127.0.0.1:{port}"));
-    let begin = |n: usize| {
-        let cert = ["peer", "peer2"][n];
-        let mut command = ours();
-        command.arg(format!("--name=m{n}")).arg(format!("--data-dir={}", directory.at(cert))).args(
-            [
+    pki.write_crl("list.crl", &[]);
+
+    let (first_port, second_port) = mainstay_testing::free_ports();
+    let peers = [first_port, second_port].map(|port| format!("127.0.0.1:{port}"));
+    let start_peer = |index: usize| {
+        let cert_name = ["peer", "peer2"][index];
+        let mut command = etcd_command();
+        command
+            .arg(format!("--name=m{index}"))
+            .arg(format!("--data-dir={}", directory.file_path(cert_name)))
+            .args([
                 "--listen-client-urls=http://127.0.0.1:0".to_owned(),
                 "--advertise-client-urls=http://127.0.0.1:0".to_owned(),
-                format!("--listen-peer-urls=https://{}", peers[n]),
-                format!("--initial-advertise-peer-urls=https://{}", peers[n]),
+                format!("--listen-peer-urls=https://{}", peers[index]),
+                format!("--initial-advertise-peer-urls=https://{}", peers[index]),
                 format!("--initial-cluster=m0=https://{},m1=https://{}", peers[0], peers[1]),
-                format!("--peer-cert-file={}", pki.at(&format!("{cert}.crt"))),
-                format!("--peer-key-file={}", pki.at(&format!("{cert}.key"))),
-                format!("--peer-trusted-ca-file={}", pki.at("ca.crt")),
+                format!("--peer-cert-file={}", pki.file_path(&format!("{cert_name}.crt"))),
+                format!("--peer-key-file={}", pki.file_path(&format!("{cert_name}.key"))),
+                format!("--peer-trusted-ca-file={}", pki.file_path("ca.crt")),
                 "--peer-client-cert-auth".to_owned(),
-            ],
-        );
-        if n == 0 {
-            command.arg(format!("--peer-crl-file={}", pki.at("list.crl")));
+            ]);
+        if index == 0 {
+            command.arg(format!("--peer-crl-file={}", pki.file_path("list.crl")));
         }
-        Program::start(command)
+        Process::start(command)
     };
-    let members = [begin(0), begin(1)];
+
+    let members = [start_peer(0), start_peer(1)];
     for member in &members {
-        member.client_url();
+        member.wait_until_ready();
     }
-    pki.revoke("list.crl", &[&[0x99, 7, 7]]);
-    let closed = members[0].wait_line("closed connections whose certificates were revoked");
-    assert!(closed["connections"].as_u64().is_some_and(|count| count >= 1), "{closed}");
+
+    pki.write_crl("list.crl", &[&[0x99, 7, 7]]);
+    let closed_line = members[0].wait_for_log("closed connections whose certificates were revoked");
+    assert!(closed_line["connections"].as_u64().is_some_and(|count| count >= 1), "{closed_line}");
+
     // The other member neither dials the revoked one nor accepts its connections.
-    let lost = members[0].wait_line("peer became inactive");
-    let text = "transport: certificate serial 990707 revoked";
-    members[0].wait("its refusal", |lines| {
-        errors(lines, ON_PEERS).iter().any(|error| error == text).then_some(())
+    let inactive_line = members[0].wait_for_log("peer became inactive");
+    let expected_error = "transport: certificate serial 990707 revoked";
+    members[0].wait_for("rejection of the revoked peer", |lines| {
+        logged_errors(lines, PEER_REJECTION_MESSAGE)
+            .iter()
+            .any(|error| error == expected_error)
+            .then_some(())
     });
-    assert_eq!(lost["level"], "warn");
+    assert_eq!(inactive_line["level"], "warn");
+
     // After the revocation is withdrawn, the members connect again.
-    pki.revoke("list.crl", &[]);
-    let health = |member: &Program| {
-        let client = member.client_url();
-        mainstay_testing::until("the member is healthy", || get(&client, "/health").0 == 200);
-    };
-    members.iter().for_each(health);
+    pki.write_crl("list.crl", &[]);
+    for member in &members {
+        let client_url = member.wait_for_client_url();
+        mainstay_testing::until("the member is healthy", || {
+            get_status(&client_url, "/health") == 200
+        });
+    }
 }

@@ -1,17 +1,17 @@
-//! Refused command lines: their texts and exit codes, which equal the real etcd's wherever 3.5.16
-//! has the flag.
+//! Invalid command lines. The messages and exit codes match upstream for every flag that
+//! etcd 3.5.16 has.
 
 use std::process::Command;
 
 use mainstay_testing::{RealProgram, real_program};
 
-use super::program::{Directory, any_ports, ours, outcome};
+use super::process::{ProcessOutput, TestDir, ephemeral_port_flags, etcd_command, run_to_exit};
 
-/// Arguments, exit code, and a part of standard error.
-type Case = (&'static [&'static str], i32, &'static str);
+/// The arguments, the expected exit code, and a substring expected in standard error.
+type RejectionCase = (&'static [&'static str], i32, &'static str);
 
-/// Errors that etcd 3.5.16 and 3.7 word alike.
-const AS_ETCD: &[Case] = &[
+/// Errors that have the same message in etcd 3.5.16 and 3.7.
+const UPSTREAM_CASES: &[RejectionCase] = &[
     (&["--no-such-flag"], 2, "flag provided but not defined: -no-such-flag"),
     (&["-no-such-flag=1"], 2, "flag provided but not defined: -no-such-flag"),
     (&["--name"], 2, "flag needs an argument: -name"),
@@ -69,8 +69,8 @@ const AS_ETCD: &[Case] = &[
     ),
 ];
 
-/// Errors that only 3.7 or only Mainstay has.
-const OURS: &[Case] = &[
+/// Errors specific to etcd 3.7 or Mainstay, which cannot be compared with 3.5.16.
+const MAINSTAY_ONLY_CASES: &[RejectionCase] = &[
     (&["--proxy=on"], 1, "--proxy=on is not supported: the v2 proxy was removed"),
     (&["--debug"], 2, "--debug was removed: use --log-level=debug"),
     (&["--ca-file=/ca"], 2, "--ca-file was removed: use --trusted-ca-file"),
@@ -105,7 +105,7 @@ const OURS: &[Case] = &[
          http://localhost:2379",
     ),
     (&["--log-level=loud"], 1, "unrecognized level: \\\"loud\\\""),
-    // Flags for a new member are checked before a directory is made.
+    // Bootstrap flags are validated before the data directory is created.
     (
         &["--initial-cluster-state=existing"],
         1,
@@ -136,73 +136,89 @@ const OURS: &[Case] = &[
     ),
 ];
 
-fn check(mut command: Command, case: &Case, directory: &Directory) {
-    let (args, wanted, gist) = case;
+fn assert_rejected(mut command: Command, case: &RejectionCase, directory: &TestDir) {
+    let (args, expected_code, expected_error) = case;
     command.env_clear().current_dir(directory.path()).args(*args);
-    let (code, stdout, stderr) = outcome(command);
-    assert_eq!((code, stdout.as_str()), (*wanted, ""), "{args:?}: {stderr}");
-    assert!(stderr.contains(gist), "{args:?}: no {gist} in {stderr}");
-    let usage = stderr.contains("Usage:");
-    assert_eq!(usage, *wanted == 2, "{args:?}: {stderr}");
-    let left: Vec<_> = std::fs::read_dir(directory.path()).expect("our directory").collect();
-    assert!(left.is_empty(), "{args:?} left {left:?}");
+    let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
+
+    assert_eq!((code, stdout.as_str()), (*expected_code, ""), "{args:?}: {stderr}");
+    assert!(stderr.contains(expected_error), "{args:?}: no {expected_error} in {stderr}");
+    let has_usage = stderr.contains("Usage:");
+    assert_eq!(has_usage, *expected_code == 2, "{args:?}: {stderr}");
+
+    let leftover_files: Vec<_> =
+        std::fs::read_dir(directory.path()).expect("the directory is readable").collect();
+    assert!(leftover_files.is_empty(), "{args:?} left {leftover_files:?}");
 }
 
 #[test]
-fn a_command_line_is_refused_in_etcds_words() {
-    let directory = Directory::new();
-    for case in AS_ETCD {
-        check(ours(), case, &directory);
+fn invalid_flags_fail_with_upstream_message_and_exit_code() {
+    let directory = TestDir::new();
+    for case in UPSTREAM_CASES {
+        assert_rejected(etcd_command(), case, &directory);
     }
-    let Some(real) = real_program(RealProgram::Etcd) else { return };
-    for case in AS_ETCD {
-        check(Command::new(&real), case, &directory);
-    }
-}
 
-#[test]
-fn unsupported_flags_are_refused_by_name() {
-    let directory = Directory::new();
-    for case in OURS {
-        let mut command = ours();
-        let listens = case.0.iter().any(|arg| arg.starts_with("--listen"));
-        command.args(if listens { Vec::new() } else { any_ports() });
-        check(command, case, &directory);
+    let Some(upstream_binary) = real_program(RealProgram::Etcd) else { return };
+    for case in UPSTREAM_CASES {
+        assert_rejected(Command::new(&upstream_binary), case, &directory);
     }
 }
 
 #[test]
-fn a_bad_variable_is_refused_and_an_empty_one_is_none() {
-    let directory = Directory::new();
-    let mut command = ours();
+fn unsupported_or_conflicting_flags_fail_with_specific_message() {
+    let directory = TestDir::new();
+    for case in MAINSTAY_ONLY_CASES {
+        let mut command = etcd_command();
+        let (args, ..) = case;
+        let has_listen_flag = args.iter().any(|arg| arg.starts_with("--listen"));
+        if !has_listen_flag {
+            command.args(ephemeral_port_flags());
+        }
+        assert_rejected(command, case, &directory);
+    }
+}
+
+#[test]
+fn invalid_environment_variable_fails_startup() {
+    let directory = TestDir::new();
+    let mut command = etcd_command();
     command.current_dir(directory.path()).env("ETCD_SNAPSHOT_COUNT", "many");
-    let (code, _, stderr) = outcome(command);
+    let ProcessOutput { code, stderr, .. } = run_to_exit(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("invalid value \\\"many\\\" for ETCD_SNAPSHOT_COUNT: parse error"));
+}
 
-    let mut command = ours();
+#[test]
+fn empty_environment_variable_is_ignored() {
+    let directory = TestDir::new();
+    let mut command = etcd_command();
     command.current_dir(directory.path()).env("ETCD_NAME", "").arg("--election-timeout=0");
-    let (code, _, stderr) = outcome(command);
+    let ProcessOutput { code, stderr, .. } = run_to_exit(command);
     assert!(code == 1 && stderr.contains("--election-timeout must be >0"), "{stderr}");
 }
 
 #[test]
-fn help_and_versions_are_printed() {
+fn help_flag_prints_usage_and_flags() {
     for arg in ["-h", "--help", "-help"] {
-        let mut command = ours();
+        let mut command = etcd_command();
         command.arg(arg);
-        let (code, stdout, stderr) = outcome(command);
+        let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
         assert_eq!(code, 0);
         assert!(stderr.starts_with("Usage:"), "{stderr}");
         assert!(stdout.contains("--listen-client-urls 'http://localhost:2379'"), "{stdout}");
     }
-    let mut command = ours();
+}
+
+#[test]
+fn version_flag_prints_versions_in_upstream_format() {
+    let mut command = etcd_command();
     command.arg("--version");
-    let (code, stdout, stderr) = outcome(command);
+    let ProcessOutput { code, stdout, stderr } = run_to_exit(command);
     assert_eq!((code, stderr.as_str()), (0, ""));
+
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!(lines[0], "etcd Version: 3.7.5");
-    for (line, start) in lines[1..].iter().zip(["Git SHA: ", "Go Version: ", "Go OS/Arch: "]) {
-        assert!(line.starts_with(start) && line.len() > start.len(), "{stdout}");
+    for (line, label) in lines[1..].iter().zip(["Git SHA: ", "Go Version: ", "Go OS/Arch: "]) {
+        assert!(line.starts_with(label) && line.len() > label.len(), "{stdout}");
     }
 }
