@@ -1,7 +1,7 @@
-//! The commands `archive`, which read a continuous backup (docs/archive.md).
+//! The `archive` subcommands, which read a continuous backup (docs/archive.md).
 
 mod changes;
-mod past;
+mod reader;
 mod selection;
 mod status;
 
@@ -26,133 +26,167 @@ use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use crate::context::OutputFormat;
 use crate::scratch::ScratchFile;
 use crate::{Context, Failure};
-use past::{Opened, scratch_file, warn};
+use reader::{ArchiveReader, create_scratch_file, warn};
 
-pub use past::{History, KeyChange, Past, SnapshotCopy};
+pub use reader::{History, KeyChange, Past, SnapshotCopy};
 pub use selection::{Selector, show_key};
 
-/// Runs a command that needs no cluster.
+/// Runs an `archive` subcommand that does not need a running cluster.
 ///
 /// # Errors
-/// The archive cannot be read, or does not have what is asked for.
-pub fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failure> {
-    run.refuse_protobuf()?;
+/// Fails if the archive cannot be read or does not contain the requested state.
+pub fn run(command: &Archive, context: &mut Context<'_>) -> Result<(), Failure> {
+    context.reject_protobuf_format()?;
+
     let result = match command {
-        Archive::Status(source) => status::run(source, run),
-        Archive::Export(line) => export(line, run),
-        Archive::Changes(line) => changes::run(line, run),
-        Archive::Get(line) => get(line, run),
-        Archive::Verify(line) => verify(line, run),
-        Archive::Prune(line) => prune(line, run),
-        Archive::Promote(line) => promote(line, run),
+        Archive::Status(source) => status::run(source, context),
+        Archive::Export(args) => export_snapshot(args, context),
+        Archive::Changes(args) => changes::run(args, context),
+        Archive::Get(args) => get_keys(args, context),
+        Archive::Verify(args) => verify_timeline(args, context),
+        Archive::Prune(args) => prune_timeline(args, context),
+        Archive::Promote(args) => promote_standby(args, context),
         Archive::Undo(_) => Err(anyhow!("undo writes to a cluster: run etcdctl archive undo")),
     };
-    // An error may quote a response of the store.
+
+    // The error may quote a response from the archive store, so escape unprintable characters.
     result.map_err(|error| Failure::error(printable_text(&format!("{error:#}"))))
 }
 
-/// Prints a result as JSON, or else as text.
-fn print(run: &mut Context<'_>, json: Object, text: &str) {
+/// Prints `json` if the output format is JSON, and `text` otherwise.
+fn print_result(context: &mut Context<'_>, json: Object, text: &str) {
     let json = json.end().line();
-    run.print_line(if run.format == OutputFormat::Json { &json } else { text });
+    context.print_line(if context.format == OutputFormat::Json { &json } else { text });
 }
 
-fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let file = line.file.as_deref().context("specify the name of the file to write")?;
-    let target = past::target(line.moment)?;
-    let opened = Opened::new(&line.source)?;
-    let part = ScratchFile::for_name(file)?;
-    let replay = opened.replay(target, &part.path)?;
-    past::doubt(&replay, target).into_iter().for_each(warn);
-    let reached = replay.reached();
+fn export_snapshot(args: &Export, context: &mut Context<'_>) -> anyhow::Result<()> {
+    let file = args.file.as_deref().context("specify the name of the file to write")?;
+    let target = reader::replay_target(args.moment)?;
+    let reader = ArchiveReader::new(&args.source)?;
+
+    let scratch = ScratchFile::for_destination(file)?;
+    let replay = reader.replay(target, &scratch.path)?;
+    if let Some(warning) = reader::staleness_warning(&replay, target) {
+        warn(warning);
+    }
+
+    let position = replay.reached();
     let has_alarms = !replay.machine().alarms().list(0).is_empty();
-    let highest = opened.timelines.iter().map(|it| it.last.bound.revision).max().unwrap_or(0);
-    let revision = match line.bump_revision {
-        Some(by) => reached.revision.saturating_add_unsigned(by),
-        None => free_revision(highest, run.clock.wall()),
+    let max_revision =
+        reader.timelines.iter().map(|timeline| timeline.last.bound.revision).max().unwrap_or(0);
+    let new_revision = match args.bump_revision {
+        Some(increment) => position.revision.saturating_add_unsigned(increment),
+        None => free_revision(max_revision, context.clock.wall()),
     };
-    replay.into_snapshot(revision)?;
-    part.give_name(file)?;
-    let time = format_time(reached.time);
+    replay.into_snapshot(new_revision)?;
+    scratch.persist(file)?;
+
+    let time = format_time(position.time);
     let file = file.display();
-    let mut text = format!("exported revision {} of {time} to {file}", reached.revision);
+    let mut text = format!("exported revision {} of {time} to {file}", position.revision);
     if has_alarms {
         text.push_str("; its alarms are dropped");
     }
-    if revision > reached.revision {
+    if new_revision > position.revision {
         text += &format!(
-            "\nnew revisions start after {revision}; older ones are marked as compacted, so \
+            "\nnew revisions start after {new_revision}; older ones are marked as compacted, so \
              every watcher must list again"
         );
     }
-    let json = Object::default().number("revision", reached.revision).text("time", &time);
-    print(run, json.number("newRevision", revision), &text);
+    let json = Object::default().number("revision", position.revision).text("time", &time);
+    print_result(context, json.number("newRevision", new_revision), &text);
     Ok(())
 }
 
-fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let key = line.key.as_deref().context("specify a key")?;
-    let past = Past::open(&line.source, line.moment, &line.scratch)?;
-    past.doubt.iter().for_each(warn);
-    let mut kvs = past.read(&Selector::of_key(key.as_bytes(), line.prefix))?;
-    if line.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value.clear());
+fn get_keys(args: &Get, context: &mut Context<'_>) -> anyhow::Result<()> {
+    let key = args.key.as_deref().context("specify a key")?;
+    let keyspace = Past::open(&args.source, args.moment, &args.scratch)?;
+    if let Some(warning) = &keyspace.doubt {
+        warn(warning);
     }
-    if run.format == OutputFormat::Json {
-        let header = Some(pb::ResponseHeader { revision: past.revision(), ..Default::default() });
+
+    let mut kvs = keyspace.read(&Selector::of_key(key.as_bytes(), args.prefix))?;
+    if args.keys_only {
+        for kv in &mut kvs {
+            kv.value.clear();
+        }
+    }
+
+    if context.format == OutputFormat::Json {
+        let header =
+            Some(pb::ResponseHeader { revision: keyspace.revision(), ..Default::default() });
         let response = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
-        run.print_line(&message_fields(&response, false).end().line());
+        context.print_line(&message_fields(&response, false).end().line());
         return Ok(());
     }
+
     for kv in kvs {
-        if !line.print_value_only {
-            run.print_bytes(&kv.key);
+        if !args.print_value_only {
+            context.print_bytes(&kv.key);
         }
-        run.print_bytes(&kv.value);
+        context.print_bytes(&kv.value);
     }
     Ok(())
 }
 
-fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let opened = Opened::new(&line.source)?;
-    let scratch = scratch_file(&line.scratch)?;
-    let timeline = opened.newest()?;
-    let begun = run.clock.wall();
-    // A newer timeline that cannot be read must not pass for the verification of an older one.
+fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<()> {
+    let reader = ArchiveReader::new(&args.source)?;
+    let scratch = create_scratch_file(&args.scratch)?;
+    let timeline = reader.selected_timeline()?;
+    let start_time = context.clock.wall();
+
+    // Verifying an older timeline must not hide the fact that the newest one is unreadable.
     ensure!(
-        line.source.timeline.is_some() || opened.is_newest(timeline),
+        args.source.timeline.is_some() || reader.is_newest(timeline),
         "the newest timeline cannot be read"
     );
-    let scope = match (line.all, line.accept) {
-        (true, _) => Scope::All,
-        (_, true) => Scope::Accept,
-        _ => Scope::New,
+
+    let scope = if args.all {
+        Scope::All
+    } else if args.accept {
+        Scope::Accept
+    } else {
+        Scope::New
     };
-    let place = ((&opened.disk, &*scratch.path), &run.clock as _);
-    let verified =
-        mainstay_archive::verify(&opened.archive, timeline, scope, place, &past::progress())?;
-    verified.locked.iter().for_each(|error| warn(format_args!("a base was skipped: {error}")));
-    if let Some(error) = &verified.not_recorded {
+    let scratch_db = (&reader.disk, &*scratch.path);
+    let environment = (scratch_db, &context.clock as _);
+    let report = mainstay_archive::verify(
+        &reader.archive,
+        timeline,
+        scope,
+        environment,
+        &reader::replay_progress(),
+    )?;
+    for error in &report.locked {
+        warn(format_args!("a base was skipped: {error}"));
+    }
+    if let Some(error) = &report.not_recorded {
         warn(format_args!("the result could not be recorded in the archive: {error}"));
     }
+
     let number = timeline.listing.number;
-    let end = verified.end;
-    let took = verified.verification.took;
+    let end = report.end;
+    let restore_time_ms = report.verification.took;
     let time = format_time(end.time);
-    let compared = verified.bases_compared;
+    let bases_compared = report.bases_compared;
     let text = format!(
         "timeline {number} restores to revision {} of {time}, in {}\nbases that match the \
-         replay from the previous base: {compared}",
+         replay from the previous base: {bases_compared}",
         end.revision,
-        format_duration(Duration::from_millis(took)),
+        format_duration(Duration::from_millis(restore_time_ms)),
     );
-    let json = Object::default().number("timeline", number).number("revision", end.revision);
-    let json = json.text("time", &time).number("basesCompared", compared as u64);
-    print(run, json.number("restoreMilliseconds", took), &text);
-    let usual = line.source.timeline.map_or(ARCHIVE_LAG_SECONDS_MAX, |_| 0);
-    let max_age = line.max_age.unwrap_or(Duration::from_secs(usual));
+    let json = Object::default()
+        .number("timeline", number)
+        .number("revision", end.revision)
+        .text("time", &time)
+        .number("basesCompared", bases_compared as u64)
+        .number("restoreMilliseconds", restore_time_ms);
+    print_result(context, json, &text);
+
+    let default_max_age_secs = args.source.timeline.map_or(ARCHIVE_LAG_SECONDS_MAX, |_| 0);
+    let max_age = args.max_age.unwrap_or(Duration::from_secs(default_max_age_secs));
     let complete_until = timeline.last.complete_until();
-    let age = begun.saturating_sub(Duration::from_millis(complete_until));
+    let age = start_time.saturating_sub(Duration::from_millis(complete_until));
     ensure!(
         max_age.is_zero() || age <= max_age,
         "the archive may be missing all writes since {}: check the members' logs. If the \
@@ -160,75 +194,84 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
         format_time(complete_until)
     );
     ensure!(
-        verified.locked.is_empty(),
+        report.locked.is_empty(),
         "the latest state can be restored, but some earlier bases could not be read and were not \
          checked: provide the keys or the access that the warnings name"
     );
     Ok(())
 }
 
-fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
+fn prune_timeline(args: &Prune, context: &mut Context<'_>) -> anyhow::Result<()> {
     let number =
-        line.source.timeline.context("pass --timeline with a number from archive status")?;
-    let archive = past::open(&line.source)?;
+        args.source.timeline.context("pass --timeline with a number from archive status")?;
+    let archive = reader::open_archive(&args.source)?;
     let objects = archive.objects(number)?;
     ensure!(!objects.is_empty(), "the archive has no timeline {number}");
     ensure!(
-        line.force || !line.apply || is_superseded(&archive, number)?,
+        args.force || !args.apply || is_superseded(&archive, number)?,
         "timeline {number} is the last one written to, or was written to recently, and a \
          cluster may still need it. It may be the only copy of that cluster's data: save it with \
          `archive export --timeline {number} --latest FILE`, then pass --force"
     );
-    if line.apply && !line.force {
+
+    if args.apply && !args.force {
         check_successor(&archive, number).with_context(|| {
             format!("timeline {number} may be the last usable backup, so nothing was deleted")
         })?;
     }
+
     let count = objects.len();
-    let bytes = objects.iter().map(|object| object.bytes).sum();
-    let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
-    let text = if line.apply {
-        objects.iter().try_for_each(|object| archive.delete(&object.name))?;
-        format!("deleted {what}")
+    let total_bytes = objects.iter().map(|object| object.bytes).sum();
+    let summary = format!("timeline {number}: {count} objects, {}", format_bytes(total_bytes));
+    let text = if args.apply {
+        for object in &objects {
+            archive.delete(&object.name)?;
+        }
+        format!("deleted {summary}")
     } else {
         format!(
-            "would delete {what}. Other timelines may not contain its data. Nothing was changed \
+            "would delete {summary}. Other timelines may not contain its data. Nothing was changed \
              (pass --apply)"
         )
     };
-    let json = Object::default().number("objects", count as u64).number("bytes", bytes);
-    print(run, json.opt_true("deleted", line.apply), &text);
+    let json = Object::default().number("objects", count as u64).number("bytes", total_bytes);
+    print_result(context, json.opt_true("deleted", args.apply), &text);
     Ok(())
 }
 
-/// Fails unless the timeline that was written last, apart from `pruned`, can be read back.
-fn check_successor(archive: &mainstay_archive::Archive, pruned: u32) -> anyhow::Result<()> {
-    let others = archive.timelines()?.into_iter().filter(|number| *number != pruned);
-    let readable = others.filter_map(|number| Timeline::read(archive, number).ok().flatten());
-    let successor = readable.max_by_key(|timeline| timeline.last.bound.time);
-    let successor = successor.context("no other timeline can be read")?;
-    if let Ok(Some(timeline)) = Timeline::read(archive, pruned) {
+/// Checks that a timeline at least as recent as `pruned_number` exists and can be read back.
+fn check_successor(archive: &mainstay_archive::Archive, pruned_number: u32) -> anyhow::Result<()> {
+    let successor = archive
+        .timelines()?
+        .into_iter()
+        .filter(|number| *number != pruned_number)
+        .filter_map(|number| Timeline::read(archive, number).ok().flatten())
+        .max_by_key(|timeline| timeline.last.bound.time)
+        .context("no other timeline can be read")?;
+
+    if let Ok(Some(timeline)) = Timeline::read(archive, pruned_number) {
         ensure!(
             timeline.last.bound.time <= successor.last.bound.time,
             "no later timeline can be read"
         );
     }
-    Ok(successor.read_back(archive, &*past::progress())?)
+    Ok(successor.read_back(archive, &*reader::replay_progress())?)
 }
 
-fn promote(line: &Promote, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let ask = || {
-        let directory = File::open(line.data_dir.join(standby::DIRECTORY))?;
+fn promote_standby(args: &Promote, context: &mut Context<'_>) -> anyhow::Result<()> {
+    let send_request = || {
+        let directory = File::open(args.data_dir.join(standby::DIRECTORY))?;
         let mut socket = UnixStream::connect(standby::socket_in(&directory))?;
-        socket.write_all(&[if line.force { standby::FORCE } else { standby::PROMOTE }])?;
+        socket.write_all(&[if args.force { standby::FORCE } else { standby::PROMOTE }])?;
         std::io::Result::Ok(socket)
     };
-    let mut socket =
-        ask().with_context(|| format!("no standby is running in {}", line.data_dir.display()))?;
+    let mut socket = send_request()
+        .with_context(|| format!("no standby is running in {}", args.data_dir.display()))?;
+
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
     match response.strip_prefix(standby::DONE) {
-        Some(text) => print(run, Object::default().text("result", text), text),
+        Some(text) => print_result(context, Object::default().text("result", text), text),
         None if response.is_empty() => {
             bail!("the standby has exited: check its log and start it again")
         }

@@ -1,4 +1,4 @@
-//! Commands `bbolt ...`: read-only inspection of a db file page by page, also of a damaged one.
+//! The `bbolt` subcommands, which inspect a possibly damaged database file without modifying it.
 
 mod inspect;
 
@@ -11,49 +11,51 @@ use mainstay_backend::bolt::{Bucket, Reader};
 use mainstay_cli::etcdutl::{BboltGet, BboltKeys, DbFile};
 use mainstay_cli::quote::quote;
 
-use crate::data_dir::{arguments, must_exist_or, one_argument, to_failure};
+use crate::data_dir::{argument_count_error, require_file_or, require_one_argument, to_failure};
 use crate::{Context, Failure};
 
-pub(crate) use inspect::{page, pages, stats};
+pub(crate) use inspect::{list_pages, print_pages, print_stats};
 
 /// Returns the path in the first argument, which must exist.
-fn file<'l>(args: &'l [OsString], run: &Context<'_>) -> Result<&'l Path, Failure> {
+fn existing_db_path<'a>(args: &'a [OsString], context: &Context<'_>) -> Result<&'a Path, Failure> {
     let path = Path::new(args.first().map_or("".as_ref(), OsString::as_os_str));
-    must_exist_or(run, path, || {
-        let file = quote(path.to_string_lossy().as_bytes());
-        Failure::error(format!("source database file {file} doesn't exist"))
+    require_file_or(context, path, || {
+        let quoted_path = quote(path.to_string_lossy().as_bytes());
+        Failure::error(format!("source database file {quoted_path} doesn't exist"))
     })?;
     Ok(path)
 }
 
-fn open(args: &[OsString], run: &Context<'_>) -> Result<Reader, Failure> {
-    Reader::open(&*run.disk, file(args, run)?).map_err(to_failure)
+fn open_reader(args: &[OsString], context: &Context<'_>) -> Result<Reader, Failure> {
+    Reader::open(&*context.disk, existing_db_path(args, context)?).map_err(to_failure)
 }
 
-/// Command `check`: checks the whole tree.
-pub(crate) fn check(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(&line.args)?;
-    let problems = open(&line.args, run)?.check().map_err(to_failure)?;
+/// Runs `bbolt check`, which verifies the consistency of the whole B+tree.
+pub(crate) fn check(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+    require_one_argument(&args.args)?;
+    let problems = open_reader(&args.args, context)?.check().map_err(to_failure)?;
     for problem in &problems {
-        run.print_line(&format!("page {}: {}", problem.page, problem.what));
+        context.print_line(&format!("page {}: {}", problem.page, problem.what));
     }
+
     if problems.is_empty() {
-        run.print_line("OK");
+        context.print_line("OK");
         return Ok(());
     }
-    run.print_line(&format!("{} errors found", problems.len()));
+    context.print_line(&format!("{} errors found", problems.len()));
     Err(Failure::error("invalid value"))
 }
 
-/// Command `info`: prints the page size and both metas.
-pub(crate) fn info(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(&line.args)?;
-    let pages = PageFile::open(&*run.disk, file(&line.args, run)?)?;
-    run.print_line(&format!("Page Size: {}", pages.page_size));
-    run.print_line(&format!("File Size: {} bytes", pages.len));
+/// Runs `bbolt info`, which prints the page size and both meta pages.
+pub(crate) fn print_info(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+    require_one_argument(&args.args)?;
+    let pages = PageFile::open(&*context.disk, existing_db_path(&args.args, context)?)?;
+
+    context.print_line(&format!("Page Size: {}", pages.page_size));
+    context.print_line(&format!("File Size: {} bytes", pages.len));
     for (slot, meta) in pages.metas.iter().enumerate() {
         match meta {
-            Ok(meta) => run.print_line(&format!(
+            Ok(meta) => context.print_line(&format!(
                 "Meta {slot}:     txid {}, root {}, {} pages, freelist {}",
                 meta.txid,
                 meta.root,
@@ -63,86 +65,94 @@ pub(crate) fn info(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> 
                     page => format!("on page {page}"),
                 }
             )),
-            Err(fault) => run.print_line(&format!("Meta {slot}:     damaged: {fault}")),
+            Err(fault) => context.print_line(&format!("Meta {slot}:     damaged: {fault}")),
         }
     }
-    match pages.valid_metas().is_empty() {
-        true => Err(Failure::error("neither meta page can be used")),
-        false => Ok(()),
+
+    if pages.valid_metas().is_empty() {
+        Err(Failure::error("neither meta page can be used"))
+    } else {
+        Ok(())
     }
 }
 
-/// Command `buckets`: prints the names of the buckets.
-pub(crate) fn buckets(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(&line.args)?;
-    for name in open(&line.args, run)?.buckets().map_err(to_failure)? {
-        run.print_line(&String::from_utf8_lossy(&name));
+/// Runs `bbolt buckets`, which prints the names of the top-level buckets.
+pub(crate) fn list_buckets(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+    require_one_argument(&args.args)?;
+    for name in open_reader(&args.args, context)?.buckets().map_err(to_failure)? {
+        context.print_line(&String::from_utf8_lossy(&name));
     }
     Ok(())
 }
 
-/// Returns the bucket at the end of a path of names, each nested in the one before.
-fn bucket(reader: &Reader, names: &[OsString]) -> Result<Bucket, Failure> {
-    let missing = || Failure::error("bucket not found");
-    let (first, rest) = names.split_first().ok_or_else(missing)?;
-    let mut found = reader.bucket(first.as_bytes()).map_err(to_failure)?.ok_or_else(missing)?;
-    for name in rest {
-        found = found.bucket(name.as_bytes()).map_err(to_failure)?.ok_or_else(missing)?;
+/// Follows a path of nested bucket names and returns the innermost bucket.
+fn find_bucket(reader: &Reader, names: &[OsString]) -> Result<Bucket, Failure> {
+    let not_found_error = || Failure::error("bucket not found");
+    let (top_level_name, nested_names) = names.split_first().ok_or_else(not_found_error)?;
+    let mut bucket = reader
+        .bucket(top_level_name.as_bytes())
+        .map_err(to_failure)?
+        .ok_or_else(not_found_error)?;
+    for name in nested_names {
+        bucket = bucket.bucket(name.as_bytes()).map_err(to_failure)?.ok_or_else(not_found_error)?;
     }
-    Ok(found)
+    Ok(bucket)
 }
 
-/// Command `keys`: prints the keys of a bucket.
-pub(crate) fn keys(line: &BboltKeys, run: &mut Context<'_>) -> Result<(), Failure> {
-    if line.args.len() < 2 {
+/// Runs `bbolt keys`, which prints the keys in a bucket.
+pub(crate) fn list_keys(args: &BboltKeys, context: &mut Context<'_>) -> Result<(), Failure> {
+    if args.args.len() < 2 {
         return Err(Failure::error(format!(
             "requires at least 2 arg(s), only received {}",
-            line.args.len()
+            args.args.len()
         )));
     }
-    let form = KeyFormat::read(line.format.as_str())?;
-    let reader = open(&line.args, run)?;
-    let found = bucket(&reader, &line.args[1..])?;
-    let mut cursor = found.cursor();
-    let mut next = cursor.first().map_err(to_failure)?;
-    while let Some((key, _)) = next {
-        run.print_bytes(&form.format(&key));
-        next = cursor.next().map_err(to_failure)?;
+    let format = KeyFormat::parse(args.format.as_str())?;
+
+    let reader = open_reader(&args.args, context)?;
+    let bucket = find_bucket(&reader, &args.args[1..])?;
+    let mut cursor = bucket.cursor();
+    let mut row = cursor.first().map_err(to_failure)?;
+    while let Some((key, _)) = row {
+        context.print_bytes(&format.format(&key));
+        row = cursor.next().map_err(to_failure)?;
     }
     Ok(())
 }
 
-/// Command `get`: prints one value.
-pub(crate) fn get(line: &BboltGet, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [_, buckets @ .., key] = line.args.as_slice() else {
-        return Err(arguments(3, line.args.len()));
+/// Runs `bbolt get`, which prints the value of one key.
+pub(crate) fn print_value(args: &BboltGet, context: &mut Context<'_>) -> Result<(), Failure> {
+    let [_, buckets @ .., key] = args.args.as_slice() else {
+        return Err(argument_count_error(3, args.args.len()));
     };
     if buckets.is_empty() {
         return Err(Failure::error("bucket is required: bucket required"));
     }
-    let form = KeyFormat::read(line.format.as_str())?;
-    let raw = match line.parse_format.as_str() {
+
+    let format = KeyFormat::parse(args.format.as_str())?;
+    let key_bytes = match args.parse_format.as_str() {
         "ascii-encoded" => key.as_bytes().to_vec(),
-        "hex" => from_hex(key)?,
+        "hex" => decode_hex(key)?,
         other => return Err(to_failure(format!("parseBytes: unsupported format: {other}"))),
     };
-    if raw.is_empty() {
+    if key_bytes.is_empty() {
         return Err(Failure::error("key is required: key required"));
     }
-    let reader = open(&line.args, run)?;
-    let value = bucket(&reader, buckets)?.get(&raw).map_err(to_failure)?;
+
+    let reader = open_reader(&args.args, context)?;
+    let value = find_bucket(&reader, buckets)?.get(&key_bytes).map_err(to_failure)?;
     let value = value.ok_or_else(|| {
         to_failure(format!(
             "Error key not found for key: {} hex: \"{}\"",
-            quote(&raw),
-            hex::encode(&raw)
+            quote(&key_bytes),
+            hex::encode(&key_bytes)
         ))
     })?;
-    run.print_bytes(&form.format(&value));
+    context.print_bytes(&format.format(&value));
     Ok(())
 }
 
-/// Format of keys and values.
+/// How to print the bytes of a key or value.
 #[derive(Clone, Copy)]
 pub(crate) enum KeyFormat {
     Auto,
@@ -153,7 +163,7 @@ pub(crate) enum KeyFormat {
 }
 
 impl KeyFormat {
-    fn read(text: &str) -> Result<KeyFormat, Failure> {
+    fn parse(text: &str) -> Result<KeyFormat, Failure> {
         Ok(match text {
             "auto" => KeyFormat::Auto,
             "ascii-encoded" => KeyFormat::Quoted,
@@ -166,17 +176,20 @@ impl KeyFormat {
 
     fn format(self, bytes: &[u8]) -> Vec<u8> {
         match self {
-            KeyFormat::Auto => match is_printable(bytes) {
-                true => bytes.to_vec(),
-                false => hex::encode(bytes).into_bytes(),
-            },
+            KeyFormat::Auto => {
+                if is_printable(bytes) {
+                    bytes.to_vec()
+                } else {
+                    hex::encode(bytes).into_bytes()
+                }
+            }
             KeyFormat::Quoted => quote(bytes).into_bytes(),
             KeyFormat::Hex => hex::encode(bytes).into_bytes(),
             KeyFormat::Bytes => bytes.to_vec(),
             KeyFormat::Redacted => {
                 use sha2::{Digest as _, Sha256};
-                let sum = hex::encode(Sha256::digest(bytes));
-                format!("<redacted len:{} sha256:{sum}>", bytes.len()).into_bytes()
+                let digest = hex::encode(Sha256::digest(bytes));
+                format!("<redacted len:{} sha256:{digest}>", bytes.len()).into_bytes()
             }
         }
     }
@@ -186,7 +199,8 @@ fn is_printable(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(char::is_control))
 }
 
-fn from_hex(text: &OsStr) -> Result<Vec<u8>, Failure> {
-    let wrong = |_| to_failure(format!("{} is not hexadecimal", quote(text.as_bytes())));
-    hex::decode(text.as_bytes()).map_err(wrong)
+fn decode_hex(text: &OsStr) -> Result<Vec<u8>, Failure> {
+    let invalid_hex_error =
+        |_| to_failure(format!("{} is not hexadecimal", quote(text.as_bytes())));
+    hex::decode(text.as_bytes()).map_err(invalid_hex_error)
 }

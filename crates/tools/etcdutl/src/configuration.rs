@@ -1,4 +1,4 @@
-//! The voters and learners of a data directory whose log is intact.
+//! Determines the voters and learners of a data directory whose log is intact.
 
 use std::collections::BTreeSet;
 
@@ -7,91 +7,98 @@ use mainstay_types::MemberId;
 use mainstay_wal::{SnapshotMark, snap};
 
 use crate::data_dir::{DataDir, to_failure};
-use crate::repair::Db;
+use crate::repair::DbState;
 use crate::{Context, Failure};
 
-/// Raft's configuration at one index.
-pub(crate) struct Configuration {
+/// The Raft configuration at a specific log index.
+pub(crate) struct RaftConfiguration {
     pub(crate) conf_state: ConfState,
     index: u64,
 }
 
-impl Configuration {
-    /// Returns the configuration at `mark` or at the db's applied index, whichever is newer.
-    /// `entries` are those behind `mark`.
+impl RaftConfiguration {
+    /// Returns the configuration at `mark` or at the database's applied index, whichever is newer.
+    /// `entries` are the log entries after `mark`.
     ///
-    /// The row `confState` is of no use, because a restore keeps that of the old cluster. The rows of
-    /// members are right only from etcd 3.6 on.
+    /// The `confState` row cannot be used, because after a restore it still describes the old
+    /// cluster. The member rows are reliable only since etcd 3.6.
     pub(crate) fn read(
-        run: &Context<'_>,
+        context: &Context<'_>,
         dir: &DataDir,
-        db: &Db,
+        db: &DbState,
         mark: &SnapshotMark,
         entries: &[Entry],
-    ) -> Result<Configuration, Failure> {
-        let index = db.applied.0.max(mark.index.0);
-        let (voters, learners) = if db.storage.is_some() && db.applied.0 == index {
+    ) -> Result<RaftConfiguration, Failure> {
+        let index = db.applied_index.max(mark.index.0);
+        let (voters, learners) = if db.storage_version.is_some() && db.applied_index == index {
             (db.membership.voters(), db.membership.learners())
         } else {
-            let first = Configuration::at_mark(run, dir, mark)?;
-            let (voters, learners) = first.after(entries, index)?;
-            // The addition of a member without a row was refused.
-            let ConfState { voters: old, learners: old_learners, .. } = &first.conf_state;
-            let exists =
-                |id: &MemberId| db.names(*id) || old.contains(id) || old_learners.contains(id);
-            let learners = learners.difference(&voters).copied().filter(exists).collect();
-            (voters.into_iter().filter(exists).collect(), learners)
+            let mark_config = RaftConfiguration::at_mark(context, dir, mark)?;
+            let (voters, learners) = mark_config.members_after(entries, index)?;
+
+            // If a member has no row, the entry that added it was rejected.
+            let ConfState { voters: old_voters, learners: old_learners, .. } =
+                &mark_config.conf_state;
+            let is_known_member = |id: &MemberId| {
+                db.mentions_member(*id) || old_voters.contains(id) || old_learners.contains(id)
+            };
+            let learners = learners.difference(&voters).copied().filter(is_known_member).collect();
+            (voters.into_iter().filter(is_known_member).collect(), learners)
         };
-        Ok(Configuration {
+
+        Ok(RaftConfiguration {
             conf_state: ConfState { voters, learners, ..ConfState::default() },
             index,
         })
     }
 
     fn at_mark(
-        run: &Context<'_>,
+        context: &Context<'_>,
         dir: &DataDir,
         mark: &SnapshotMark,
-    ) -> Result<Configuration, Failure> {
+    ) -> Result<RaftConfiguration, Failure> {
         let conf_state = match &mark.conf_state {
             Some(conf_state) => conf_state.clone(),
             None if mark.index.0 == 0 => ConfState::default(),
-            // Logs of 3.4 have the members only in the file.
+            // etcd 3.4 stores the configuration only in the `.snap` file, not in the WAL.
             None => {
                 let name = snap::SnapName { term: mark.term, index: mark.index };
-                snap::load(&*run.disk, &dir.snap, name).map_err(to_failure)?.conf_state
+                snap::load(&*context.disk, &dir.snap, name).map_err(to_failure)?.conf_state
             }
         };
-        Ok(Configuration { conf_state, index: mark.index.0 })
+        Ok(RaftConfiguration { conf_state, index: mark.index.0 })
     }
 
-    /// Returns voters and learners after the entries up to index `last` are applied.
-    pub(crate) fn after(
+    /// Returns the voters and the learners after applying the entries up to `last_index`.
+    pub(crate) fn members_after(
         &self,
         entries: &[Entry],
-        last: u64,
+        last_index: u64,
     ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
         let state = &self.conf_state;
         let mut voters: BTreeSet<MemberId> =
             state.voters.iter().chain(&state.voters_outgoing).copied().collect();
         let mut learners: BTreeSet<MemberId> = state.learners.iter().copied().collect();
-        for entry in entries.iter().filter(|entry| (self.index + 1..=last).contains(&entry.index.0))
-        {
-            let change = ConfChangeV2::of_entry(entry).map_err(|_| {
+
+        let pending_indexes = self.index + 1..=last_index;
+        for entry in entries.iter().filter(|entry| pending_indexes.contains(&entry.index.0)) {
+            let conf_change = ConfChangeV2::of_entry(entry).map_err(|_| {
                 to_failure(format!("log entry {} is not a membership change", entry.index))
             })?;
-            for single in change.into_iter().flat_map(|change| change.changes) {
-                match single.kind {
+            for change in conf_change.into_iter().flat_map(|conf_change| conf_change.changes) {
+                match change.kind {
                     ConfChangeKind::AddNode => {
-                        learners.remove(&single.node);
-                        voters.insert(single.node);
+                        learners.remove(&change.node);
+                        voters.insert(change.node);
                     }
-                    ConfChangeKind::AddLearnerNode => drop(learners.insert(single.node)),
+                    ConfChangeKind::AddLearnerNode => {
+                        learners.insert(change.node);
+                    }
                     // Every member refuses to remove the last voter.
-                    ConfChangeKind::RemoveNode if voters.iter().eq([&single.node]) => {}
+                    ConfChangeKind::RemoveNode if voters.iter().eq([&change.node]) => {}
                     ConfChangeKind::RemoveNode => {
-                        voters.remove(&single.node);
-                        learners.remove(&single.node);
+                        voters.remove(&change.node);
+                        learners.remove(&change.node);
                     }
                     ConfChangeKind::UpdateNode => {}
                 }

@@ -1,4 +1,4 @@
-//! Context of a command: disk, clock and output.
+//! The environment in which a command runs: disk, clock and output streams.
 
 use std::io::{IsTerminal as _, Write};
 use std::panic::Location;
@@ -12,10 +12,10 @@ use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, Disk};
 use mainstay_env_os::OsClock;
 
-use crate::error::{BAD_FEATURE, Failure};
-use crate::progress::{CountingDisk, Progress, SHOW_DELAY, Terminal};
+use crate::error::{EXIT_BAD_FEATURE, Failure};
+use crate::progress::{CountingDisk, ProgressTracker, SHOW_DELAY, TerminalFactory};
 
-/// Form of the output, from `--write-out`.
+/// The output format selected with `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputFormat {
     Fields,
@@ -25,109 +25,118 @@ pub(crate) enum OutputFormat {
     Table,
 }
 
-/// Disk, clock and output streams of one run.
+/// The disk, clock and output streams that an `etcdutl` command uses.
+// RENAME Context=EtcdutlContext
 pub struct Context<'a> {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) clock: OsClock,
     pub(crate) format: OutputFormat,
-    /// How long to wait for a locked file. Zero means for ever.
+    /// How long to wait for a locked file. Zero means no limit.
     pub(crate) lock_timeout: Duration,
-    progress: Option<Arc<Progress>>,
-    out: &'a mut dyn Write,
-    log: &'a mut dyn Write,
+    progress: Option<Arc<ProgressTracker>>,
+    stdout: &'a mut dyn Write,
+    stderr: &'a mut dyn Write,
 }
 
 impl<'a> Context<'a> {
-    /// Returns a context with a disk, standard output, and a stream for messages. If standard error
-    /// is a terminal, long work shows its progress.
-    pub fn new(disk: Arc<dyn Disk>, out: &'a mut dyn Write, log: &'a mut dyn Write) -> Context<'a> {
-        let clock = OsClock::new();
-        let form = OutputFormat::Simple;
-        let mut run = Context {
+    /// Creates a context that prints results to `stdout` and diagnostics to `stderr`. If the
+    /// process's standard error is a terminal, slow operations show a progress bar.
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        stdout: &'a mut dyn Write,
+        stderr: &'a mut dyn Write,
+    ) -> Context<'a> {
+        let mut context = Context {
             disk,
-            clock,
-            format: form,
+            clock: OsClock::new(),
+            format: OutputFormat::Simple,
             lock_timeout: Duration::ZERO,
             progress: None,
-            out,
-            log,
+            stdout,
+            stderr,
         };
+
         if std::io::stderr().is_terminal() {
-            run.show_progress(Box::new(ProgressDrawTarget::stderr), SHOW_DELAY);
+            context.show_progress(Box::new(ProgressDrawTarget::stderr), SHOW_DELAY);
         }
-        run
+        context
     }
 
-    /// Shows the progress of work that takes longer than `delay` on the terminal that `to` returns.
-    pub fn show_progress(&mut self, to: Terminal, delay: Duration) {
-        let progress = Arc::new(Progress::new(to, delay));
-        self.disk = Arc::new(CountingDisk(self.disk.clone(), progress.clone()));
+    /// Enables a progress bar for operations that take longer than `delay`. `open_terminal` is
+    /// called once for each bar.
+    pub fn show_progress(&mut self, open_terminal: TerminalFactory, delay: Duration) {
+        let progress = Arc::new(ProgressTracker::new(open_terminal, delay));
+        self.disk = Arc::new(CountingDisk { inner: self.disk.clone(), progress: progress.clone() });
         self.progress = Some(progress);
     }
 
-    /// Returns whether a person reads standard error.
+    /// Returns whether standard error is a terminal.
     pub(crate) fn is_on_terminal(&self) -> bool {
         self.progress.is_some()
     }
 
-    /// Starts the progress of work that reads a file, or all files of a directory, `times` times.
-    pub(crate) fn start_progress(&self, what: &'static str, path: &Path, times: u64) {
+    /// Starts tracking an operation that reads the file or directory at `path` in `passes` passes.
+    pub(crate) fn start_progress(&self, label: &'static str, path: &Path, passes: u64) {
         let Some(progress) = &self.progress else { return };
-        let len = |path: &Path| self.disk.metadata(path).ok().flatten().map_or(0, |it| it.len);
+
+        let file_len = |path: &Path| {
+            self.disk.metadata(path).ok().flatten().map_or(0, |metadata| metadata.len)
+        };
         // The command itself reports a path that cannot be read.
         let names = self.disk.list(path).unwrap_or_default();
-        let bytes = len(path) + names.iter().map(|name| len(&path.join(name))).sum::<u64>();
-        progress.begin(what, bytes * times);
+        let bytes_per_pass =
+            file_len(path) + names.iter().map(|name| file_len(&path.join(name))).sum::<u64>();
+        progress.start_task(label, bytes_per_pass * passes);
     }
 
-    /// Ends the progress line before other output.
-    fn end_progress_line(&self) {
+    /// Removes the progress bar so that it does not garble other output.
+    fn clear_progress_bar(&self) {
         if let Some(progress) = &self.progress {
-            progress.end_line();
+            progress.clear_bar();
         }
     }
 
-    /// Sets the form of the output.
+    /// Sets the output format from the value of `--write-out`.
     ///
     /// # Errors
-    /// No form has this name.
-    pub fn set_format(&mut self, text: &str) -> Result<(), Failure> {
-        self.format = match text {
+    /// Fails with exit code 4 if the format is unknown.
+    pub fn set_format(&mut self, name: &str) -> Result<(), Failure> {
+        self.format = match name {
             "fields" => OutputFormat::Fields,
             "json" => OutputFormat::Json,
             "protobuf" => OutputFormat::Protobuf,
             "simple" => OutputFormat::Simple,
             "table" => OutputFormat::Table,
-            _ => return Err(Failure::new(BAD_FEATURE, "unsupported output format")),
+            _ => return Err(Failure::new(EXIT_BAD_FEATURE, "unsupported output format")),
         };
         Ok(())
     }
 
     /// Prints a line on standard output. A closed stream is ignored.
     pub(crate) fn print_line(&mut self, text: &str) {
-        self.end_progress_line();
-        let _ = writeln!(self.out, "{text}");
+        self.clear_progress_bar();
+        let _ = writeln!(self.stdout, "{text}");
     }
 
-    /// Prints a finding with its kind, in every form but JSON.
-    pub(crate) fn print_finding(&mut self, kind: &str, what: &str) {
+    /// Prints one labeled line of a report. Does nothing for JSON, which is printed as one object.
+    pub(crate) fn print_finding(&mut self, kind: &str, description: &str) {
         match self.format {
             OutputFormat::Json => {}
             OutputFormat::Fields => {
                 let kind = format!("{}{}", kind[..1].to_uppercase(), &kind[1..]);
-                self.print_line(&format!("\"{kind}\" : {}", quote(what.as_bytes())));
+                self.print_line(&format!("\"{kind}\" : {}", quote(description.as_bytes())));
             }
             OutputFormat::Simple | OutputFormat::Table | OutputFormat::Protobuf => {
-                self.print_line(&format!("{kind}: {what}"))
+                self.print_line(&format!("{kind}: {description}"))
             }
         }
     }
 
-    /// Refuses the form `protobuf`, for commands whose results are not messages.
-    pub(crate) fn refuse_protobuf(&self) -> Result<(), Failure> {
+    /// Fails if the output format is `protobuf`, for commands that have no protobuf output.
+    pub(crate) fn reject_protobuf_format(&self) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Protobuf => {
-                Err(Failure::new(BAD_FEATURE, "protobuf not supported as output format"))
+                Err(Failure::new(EXIT_BAD_FEATURE, "protobuf not supported as output format"))
             }
             _ => Ok(()),
         }
@@ -135,15 +144,15 @@ impl<'a> Context<'a> {
 
     /// Prints a line of raw bytes on standard output.
     pub(crate) fn print_bytes(&mut self, bytes: &[u8]) {
-        self.end_progress_line();
-        let _ = self.out.write_all(bytes);
-        let _ = self.out.write_all(b"\n");
+        self.clear_progress_bar();
+        let _ = self.stdout.write_all(bytes);
+        let _ = self.stdout.write_all(b"\n");
     }
 
     /// Prints a line on standard error.
     pub(crate) fn print_error(&mut self, text: &str) {
-        self.end_progress_line();
-        let _ = writeln!(self.log, "{text}");
+        self.clear_progress_bar();
+        let _ = writeln!(self.stderr, "{text}");
     }
 
     /// Logs a line to standard error, in the format of zap's console encoder.
@@ -158,39 +167,40 @@ impl<'a> Context<'a> {
         self.log_line("warn", Location::caller(), message, fields);
     }
 
-    /// Logs an error that ends the program.
+    /// Logs a fatal error. The caller is responsible for failing the command.
     #[track_caller]
     pub(crate) fn error(&mut self, message: &str, fields: Object) {
         self.log_line("error", Location::caller(), message, fields);
     }
 
-    fn log_line(&mut self, level: &str, at: &Location<'_>, message: &str, fields: Object) {
-        self.end_progress_line();
-        let time = rfc3339(self.clock.wall().as_secs());
+    fn log_line(&mut self, level: &str, location: &Location<'_>, message: &str, fields: Object) {
+        self.clear_progress_bar();
+
+        let time = format_rfc3339(self.clock.wall().as_secs());
         let fields = match fields.end().spaced() {
-            empty if empty == "{}" => String::new(),
+            json if json == "{}" => String::new(),
             fields => format!("\t{fields}"),
         };
-        let file = at.file().rsplit('/').next().unwrap_or_default();
-        let caller = format!("etcdutl/{file}:{}", at.line());
-        let _ = writeln!(self.log, "{time}\t{level}\t{caller}\t{message}{fields}");
+        let file = location.file().rsplit('/').next().unwrap_or_default();
+        let caller = format!("etcdutl/{file}:{}", location.line());
+        let _ = writeln!(self.stderr, "{time}\t{level}\t{caller}\t{message}{fields}");
     }
 }
 
 /// Formats a UTC time as in RFC 3339, to the second.
-pub(crate) fn rfc3339(seconds: u64) -> String {
+pub(crate) fn format_rfc3339(seconds: u64) -> String {
     let time = jiff::Timestamp::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(seconds));
     format!("{:.0}", time.unwrap_or(jiff::Timestamp::MAX))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::rfc3339;
+    use super::format_rfc3339;
 
     #[test]
-    fn days_are_counted() {
-        assert_eq!(rfc3339(0), "1970-01-01T00:00:00Z");
-        assert_eq!(rfc3339(951_827_696), "2000-02-29T12:34:56Z");
-        assert_eq!(rfc3339(1_795_288_777), "2026-11-21T19:19:37Z");
+    fn rfc3339_formats_epoch_leap_day_and_recent_date() {
+        assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
+        assert_eq!(format_rfc3339(951_827_696), "2000-02-29T12:34:56Z");
+        assert_eq!(format_rfc3339(1_795_288_777), "2026-11-21T19:19:37Z");
     }
 }

@@ -18,191 +18,252 @@ use mainstay_wal::{SnapshotMark, valid_snapshots};
 
 use crate::{Context, Failure};
 
-/// Interval between two attempts to get a lock (bbolt, `flockRetryTimeout`).
-const LOCK_RETRY: Duration = Duration::from_millis(50);
-/// Waiting time after which the user gets a message.
+/// Interval between attempts to acquire a lock (bbolt, `flockRetryTimeout`).
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for a lock before logging a message.
 const LOCK_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns whether a db that has `applied` entries is too old for a log that begins at `mark`.
-/// A start would replace the db by the one that came with a leader's snapshot.
-pub(crate) fn is_db_behind(
-    run: &Context<'_>,
+/// Returns whether a database at `applied_index` is too old for a log that starts at `mark`.
+///
+/// It is not too old if the database from a leader's snapshot is waiting next to it, because the
+/// member installs that one at startup.
+pub(crate) fn is_db_older_than_log(
+    context: &Context<'_>,
     dir: &DataDir,
-    applied: u64,
+    applied_index: u64,
     mark: &SnapshotMark,
 ) -> bool {
-    applied < mark.index.0 && matches!(run.disk.metadata(&dir.received_db(mark.index)), Ok(None))
+    applied_index < mark.index.0
+        && matches!(context.disk.metadata(&dir.received_db(mark.index)), Ok(None))
 }
 
 /// Returns the newest valid snapshot record, or the beginning of the log.
-pub(crate) fn newest_mark(run: &Context<'_>, dir: &DataDir) -> Result<SnapshotMark, Failure> {
-    let marks = valid_snapshots(&*run.disk, &dir.wal).map_err(to_failure)?;
+pub(crate) fn read_newest_mark(
+    context: &Context<'_>,
+    dir: &DataDir,
+) -> Result<SnapshotMark, Failure> {
+    let marks = valid_snapshots(&*context.disk, &dir.wal).map_err(to_failure)?;
     Ok(marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default())
 }
 
-/// Converts an error of another crate.
+/// Wraps an error or a message in a failure with exit code 1.
 pub(crate) fn to_failure(error: impl std::fmt::Display) -> Failure {
     Failure::error(error.to_string())
 }
 
-/// Formats an error about a path as Go does: call, path, reason.
-pub(crate) fn path_error(call: &str, path: &Path, error: &io::Error) -> Failure {
-    let why = match error.kind() {
+/// Formats an I/O error like Go's `PathError`: `operation path: reason`.
+pub(crate) fn path_error(operation: &str, path: &Path, error: &io::Error) -> Failure {
+    let reason = match error.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
         _ => error.to_string(),
     };
-    Failure::error(format!("{call} {}: {why}", path.display()))
+    Failure::error(format!("{operation} {}: {reason}", path.display()))
+}
+
+pub(crate) fn path_exists(context: &Context<'_>, path: &Path) -> Result<bool, Failure> {
+    let metadata = context.disk.metadata(path).map_err(|error| path_error("stat", path, &error))?;
+    Ok(metadata.is_some())
+}
+
+pub(crate) fn remove_file_if_exists(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    if path_exists(context, path)? {
+        context.disk.remove_file(path).map_err(|error| path_error("remove", path, &error))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn create_dir_all(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    context.disk.create_dir_all(path).map_err(|error| path_error("mkdir", path, &error))
+}
+
+pub(crate) fn sync_dir(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    context.disk.sync_dir(path).map_err(|error| path_error("sync", path, &error))
+}
+
+pub(crate) fn rename(context: &Context<'_>, from: &Path, to: &Path) -> Result<(), Failure> {
+    context.disk.rename(from, to).map_err(|error| path_error("rename", from, &error))
 }
 
 /// Returns an error if there is no file at `path`.
-pub(crate) fn must_exist(run: &Context<'_>, path: &Path) -> Result<(), Failure> {
-    must_exist_or(run, path, || path_error("stat", path, &io::ErrorKind::NotFound.into()))
+pub(crate) fn require_file(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    require_file_or(context, path, || path_error("stat", path, &io::ErrorKind::NotFound.into()))
 }
 
-/// Checks like [`must_exist`], with the caller's error for a missing file.
-pub(crate) fn must_exist_or(
-    run: &Context<'_>,
+/// Like [`require_file`], but with a custom error for a missing file.
+pub(crate) fn require_file_or(
+    context: &Context<'_>,
     path: &Path,
-    missing: impl FnOnce() -> Failure,
+    not_found_error: impl FnOnce() -> Failure,
 ) -> Result<(), Failure> {
-    match run.disk.metadata(path) {
-        Ok(Some(found)) if !found.is_dir => Ok(()),
+    match context.disk.metadata(path) {
+        Ok(Some(metadata)) if !metadata.is_dir => Ok(()),
         Ok(Some(_)) => Err(Failure::error(format!("{}: is a directory", path.display()))),
-        Ok(None) => Err(missing()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
+        Ok(None) => Err(not_found_error()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(not_found_error()),
         Err(error) => Err(path_error("stat", path, &error)),
     }
 }
 
-/// Opens a db file and takes bbolt's lock, waiting for up to `--timeout`. The lock lasts until the
-/// result is dropped.
-pub(crate) fn lock_db(run: &mut Context<'_>, path: &Path) -> Result<Vec<Box<dyn File>>, Failure> {
-    must_exist(run, path)?;
-    let timeout = run.lock_timeout;
-    let began = run.clock.now();
+/// Acquires bbolt's lock on a database file, waiting for up to `--timeout`. The lock is held until
+/// the returned files are dropped.
+pub(crate) fn lock_db(
+    context: &mut Context<'_>,
+    path: &Path,
+) -> Result<Vec<Box<dyn File>>, Failure> {
+    require_file(context, path)?;
+
+    let timeout = context.lock_timeout;
+    let start = context.clock.now();
     let mut has_warned = false;
     loop {
-        if let Some(locks) = try_lock_db(run, path)? {
+        if let Some(locks) = try_lock_db(context, path)? {
             return Ok(locks);
         }
-        let waited = run.clock.now().saturating_sub(began);
-        if timeout > Duration::ZERO && waited >= timeout {
-            return Err(in_use(path));
+
+        let elapsed = context.clock.now().saturating_sub(start);
+        if timeout > Duration::ZERO && elapsed >= timeout {
+            return Err(file_locked_error(path));
         }
-        if !has_warned && waited >= LOCK_MESSAGE_DELAY {
+        if !has_warned && elapsed >= LOCK_MESSAGE_DELAY {
             has_warned = true;
             let fields = Object::default().text("path", &path.display().to_string());
-            run.info(
+            context.info(
                 "waiting for another process to release the lock on the database file",
                 fields,
             );
         }
-        std::thread::sleep(LOCK_RETRY.min(timeout.max(LOCK_RETRY)));
+        std::thread::sleep(LOCK_RETRY_INTERVAL.min(timeout.max(LOCK_RETRY_INTERVAL)));
     }
 }
 
-/// Makes one attempt of [`lock_db`]. A running member replaces its db at times, so each attempt
-/// opens the file anew: the lock of a replaced file is free, and protects nothing.
-fn try_lock_db(run: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
+/// Tries once to lock a database. A running member sometimes replaces the file, so every attempt
+/// reopens it: the lock on a replaced file can be acquired, but protects nothing.
+fn try_lock_db(context: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
     let mut locks = Vec::new();
-    // Our members also lock the directory, where the file system allows that.
+    // Mainstay members also lock the directory if the file system supports it.
     if let Some(directory) = path.parent().filter(|_| DataDir::is_member_db(path))
-        && let Ok(directory) = run.disk.open(directory, OpenMode::Read)
+        && let Ok(directory) = context.disk.open(directory, OpenMode::Read)
     {
         if matches!(directory.try_lock(LockKind::Flock), Ok(false)) {
             return Ok(None);
         }
         locks.push(directory);
     }
-    let inode = || std::fs::metadata(path).ok().map(|found| found.ino());
-    let opened = inode();
-    let file = run.disk.open(path, OpenMode::Read).map_err(|e| path_error("open", path, &e))?;
-    let is_locked = file.try_lock(LockKind::Flock).map_err(|e| path_error("flock", path, &e))?;
+
+    let read_inode = || std::fs::metadata(path).ok().map(|metadata| metadata.ino());
+    let original_inode = read_inode();
+    let file = context
+        .disk
+        .open(path, OpenMode::Read)
+        .map_err(|error| path_error("open", path, &error))?;
+    let is_locked =
+        file.try_lock(LockKind::Flock).map_err(|error| path_error("flock", path, &error))?;
     locks.push(file);
-    Ok((is_locked && inode() == opened).then_some(locks))
+    Ok((is_locked && read_inode() == original_inode).then_some(locks))
 }
 
 /// Locks all segments of a log, so that no member can open it.
-pub(crate) fn lock_wal(run: &Context<'_>, wal: &Path) -> Result<Vec<Box<dyn File>>, Failure> {
+pub(crate) fn lock_wal(context: &Context<'_>, wal: &Path) -> Result<Vec<Box<dyn File>>, Failure> {
     let mut locks = Vec::new();
-    let names = run.disk.list(wal).map_err(|e| path_error("open", wal, &e))?;
+    let names = context.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
     for name in names.iter().filter(|name| name.ends_with(".wal")) {
         let path = wal.join(name);
-        let file =
-            run.disk.open(&path, OpenMode::ReadWrite).map_err(|e| path_error("open", &path, &e))?;
-        let locked = file.try_lock(LockKind::OpenFileDescription);
-        if !locked.map_err(|e| path_error("lock", &path, &e))? {
-            return Err(in_use(&path));
+        let file = context
+            .disk
+            .open(&path, OpenMode::ReadWrite)
+            .map_err(|error| path_error("open", &path, &error))?;
+        let is_locked = file
+            .try_lock(LockKind::OpenFileDescription)
+            .map_err(|error| path_error("lock", &path, &error))?;
+        if !is_locked {
+            return Err(file_locked_error(&path));
         }
         locks.push(file);
     }
     Ok(locks)
 }
 
-fn in_use(path: &Path) -> Failure {
+fn file_locked_error(path: &Path) -> Failure {
     Failure::error(format!(
         "timeout: {} is locked by another process, perhaps a running etcd; stop it first",
         path.display()
     ))
 }
 
-/// Opens a db file for reading. If a server may use the file, the caller must have locked it.
-pub(crate) fn open_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
-    Reader::open(&*run.disk, path).map_err(to_failure)
+/// Opens a database for reading. If a server may be using it, the caller must lock it first.
+pub(crate) fn open_db(context: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
+    Reader::open(&*context.disk, path).map_err(to_failure)
 }
 
-/// Opens a db like [`open_db`], and compares its pages with the member's checksums if they belong
+/// Like [`open_db`], but verifies pages against the member's checksums, provided that they belong
 /// to this file.
-pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
-    check_damage_marker(run, path)?;
+pub(crate) fn open_member_db(context: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
+    check_damage_marker(context, path)?;
     let checksums = checksum_path(path);
-    match ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksums) {
-        Some(at) => {
+    match ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums) {
+        Some(location) => {
             let (reader, _) =
-                Reader::open_with_checksums(&*run.disk, path, &at).map_err(to_failure)?;
+                Reader::open_with_checksums(&*context.disk, path, &location).map_err(to_failure)?;
             Ok(reader)
         }
-        None => open_db(run, path),
+        None => open_db(context, path),
     }
 }
 
-/// Opens a db like [`open_member_db`] for changes. Every page is checked first, and the checksums
-/// are kept up to date. Without checksums, later readers could not detect damaged pages.
-pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Result<Bolt, Failure> {
-    check_damage_marker(run, path)?;
-    let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(path));
-    Bolt::open_with_checksums(&*run.disk, path, Options::default(), checksums, b"", &mut |_, _| {})
-        .map_err(to_failure)
+/// Like [`open_member_db`], but for writing. Every page is verified first, and the checksums are
+/// kept up to date so that later readers can still detect damaged pages.
+pub(crate) fn open_member_db_for_changes(
+    context: &Context<'_>,
+    path: &Path,
+) -> Result<Bolt, Failure> {
+    check_damage_marker(context, path)?;
+    let checksums =
+        ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksum_path(path));
+    Bolt::open_with_checksums(
+        &*context.disk,
+        path,
+        Options::default(),
+        checksums,
+        b"",
+        &mut |_, _| {},
+    )
+    .map_err(to_failure)
 }
 
-/// Compares the pages of a db with the checksums of its member, if it lies in a data directory.
-pub(crate) fn compare_pages(
-    run: &mut Context<'_>,
+/// Verifies the pages of a database against the checksums in its data directory, if there are any.
+pub(crate) fn verify_page_checksums(
+    context: &mut Context<'_>,
     db: &Path,
 ) -> Result<(), mainstay_backend::bolt::Error> {
-    let Some(at) = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(db))
+    let Some(location) =
+        ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksum_path(db))
     else {
         return Ok(());
     };
-    run.start_progress("comparing the pages with their checksums", db, 1);
-    Reader::open_with_checksums(&*run.disk, db, &at)?.0.scrub(0, u64::MAX).map(drop)
+
+    context.start_progress("comparing the pages with their checksums", db, 1);
+    let (reader, _) = Reader::open_with_checksums(&*context.disk, db, &location)?;
+    reader.scrub(0, u64::MAX)?;
+    Ok(())
 }
 
-/// Refuses a db in which its member has found damage, unless the checksums can show the damage too.
-/// After a full disk or a power cut they may be outdated.
-pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
+/// Rejects a database that has a damage marker, unless valid checksums can locate the damage. The
+/// checksums may be outdated after a full disk or a power failure.
+pub(crate) fn check_damage_marker(context: &Context<'_>, db: &Path) -> Result<(), Failure> {
     let checksums = checksum_path(db);
     let marker = DataDir::from_db(db).damage_marker();
-    if !db.ends_with("db") || !matches!(run.disk.metadata(&marker), Ok(Some(_))) {
+    if !db.ends_with("db") || !matches!(context.disk.metadata(&marker), Ok(Some(_))) {
         return Ok(());
     }
-    if let Some(at) = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksums)
+
+    if let Some(location) = ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums)
         && let (_, ChecksumState::Valid) =
-            Reader::open_with_checksums(&*run.disk, db, &at).map_err(to_failure)?
+            Reader::open_with_checksums(&*context.disk, db, &location).map_err(to_failure)?
     {
         return Ok(());
     }
+
     Err(Failure::error(format!(
         "{}: its member detected damage, and no checksums remain to locate it. Use another \
          member or a backup. To accept values that may be wrong, copy the data directory and \
@@ -212,48 +273,51 @@ pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Fa
     )))
 }
 
-/// Returns the file with the page checksums of a member's db.
+/// Returns the path of the page checksum file for a member's database.
 fn checksum_path(db: &Path) -> PathBuf {
     DataDir::from_db(db).checksums()
 }
 
-/// Removes the page checksums of a member's db, before another file replaces the db. Rewritten
-/// files restart their transaction count, so old checksums could seem to match.
-pub(crate) fn remove_checksums(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
+/// Removes the page checksums before a database is replaced. Transaction IDs start over in a
+/// rewritten file, so the old checksums could appear to belong to it.
+pub(crate) fn remove_checksums(context: &Context<'_>, db: &Path) -> Result<(), Failure> {
     let checksums = checksum_path(db);
-    if run.disk.metadata(&checksums).map_err(|e| path_error("stat", &checksums, &e))?.is_none() {
+    if !path_exists(context, &checksums)? {
         return Ok(());
     }
-    run.disk.remove_file(&checksums).map_err(|e| path_error("remove", &checksums, &e))?;
-    let directory = directory_of(&checksums);
-    run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))
+
+    context
+        .disk
+        .remove_file(&checksums)
+        .map_err(|error| path_error("remove", &checksums, &error))?;
+    sync_dir(context, parent_dir(&checksums))
 }
 
 /// Returns the only argument of a command.
-pub(crate) fn one_argument(args: &[OsString]) -> Result<&OsStr, Failure> {
+pub(crate) fn require_one_argument(args: &[OsString]) -> Result<&OsStr, Failure> {
     match args {
-        [one] => Ok(one),
-        more => Err(arguments(1, more.len())),
+        [argument] => Ok(argument),
+        _ => Err(argument_count_error(1, args.len())),
     }
 }
 
-/// Returns cobra's error about the number of arguments.
-pub(crate) fn arguments(wanted: usize, given: usize) -> Failure {
-    Failure::error(format!("accepts {wanted} arg(s), received {given}"))
+/// Returns the error that cobra reports for a wrong number of arguments.
+pub(crate) fn argument_count_error(expected_count: usize, actual_count: usize) -> Failure {
+    Failure::error(format!("accepts {expected_count} arg(s), received {actual_count}"))
 }
 
-/// Refuses arguments of a command that takes none.
-pub(crate) fn no_arguments(name: &str, line: &NoArguments) -> Result<(), Failure> {
-    match line.args.first() {
+/// Fails if positional arguments were passed to a command that accepts none.
+pub(crate) fn reject_arguments(command: &str, args: &NoArguments) -> Result<(), Failure> {
+    match args.args.first() {
         None => Ok(()),
-        Some(first) => {
-            let first = quote(first.as_bytes());
-            Err(Failure::error(format!("unknown command {first} for \"etcdutl {name}\"")))
+        Some(argument) => {
+            let argument = quote(argument.as_bytes());
+            Err(Failure::error(format!("unknown command {argument} for \"etcdutl {command}\"")))
         }
     }
 }
 
 /// Returns the directory that contains a file.
-pub(crate) fn directory_of(path: &Path) -> &Path {
+pub(crate) fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

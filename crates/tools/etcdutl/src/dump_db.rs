@@ -1,4 +1,4 @@
-//! Command `dump-db`, with the output of `etcd-dump-db`.
+//! The `dump-db` subcommands, whose output matches upstream's `etcd-dump-db`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,138 +11,153 @@ use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 use mainstay_types::DataDir;
 
-use crate::data_dir::{lock_db, must_exist_or, open_db, to_failure};
+use crate::data_dir::{lock_db, open_db, require_file_or, to_failure};
 use crate::{Context, Failure, protobuf_text};
 
-/// Returns the db file for an argument: the path itself if it ends in `db`, else the db of this
-/// data directory.
-fn db_path(run: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
-    let path = match argument.as_bytes().ends_with(b"db") {
-        true => PathBuf::from(argument),
-        false => DataDir::new(Path::new(argument)).db,
+/// Returns `argument` itself if it ends in `db`. Otherwise treats it as a data directory and
+/// returns the path of the database in it.
+fn resolve_db_path(context: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
+    let path = if argument.as_bytes().ends_with(b"db") {
+        PathBuf::from(argument)
+    } else {
+        DataDir::new(Path::new(argument)).db
     };
-    must_exist_or(run, &path, || {
-        let file = quote(path.to_string_lossy().as_bytes());
-        Failure::error(format!("{file} does not exist"))
+    require_file_or(context, &path, || {
+        let quoted_path = quote(path.to_string_lossy().as_bytes());
+        Failure::error(format!("{quoted_path} does not exist"))
     })?;
     Ok(path)
 }
 
-fn arguments(args: &[OsString], wanted: usize) -> Result<&[OsString], Failure> {
-    if args.len() == wanted {
+fn require_arguments(args: &[OsString], expected_count: usize) -> Result<&[OsString], Failure> {
+    if args.len() == expected_count {
         return Ok(args);
     }
-    let given = args.join(" ".as_ref());
-    let given = given.display();
-    let plural = if wanted == 1 { "at least 1 argument" } else { "2 arguments" };
-    Err(Failure::error(format!("Must provide {plural} (got [{given}])")))
+
+    let actual_args = args.join(" ".as_ref());
+    let actual_args = actual_args.display();
+    let requirement = if expected_count == 1 { "at least 1 argument" } else { "2 arguments" };
+    Err(Failure::error(format!("Must provide {requirement} (got [{actual_args}])")))
 }
 
-/// Command `list-bucket`: prints the names of the buckets.
-pub(crate) fn list_bucket(line: &Db, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = db_path(run, &arguments(&line.args, 1)?[0])?;
-    let _lock = lock_db(run, &path)?;
-    for name in open_db(run, &path)?.buckets().map_err(to_failure)? {
-        run.print_line(&String::from_utf8_lossy(&name));
+/// Runs `dump-db list-bucket`, which prints the bucket names.
+pub(crate) fn list_bucket(args: &Db, context: &mut Context<'_>) -> Result<(), Failure> {
+    let path = resolve_db_path(context, &require_arguments(&args.args, 1)?[0])?;
+    let _lock = lock_db(context, &path)?;
+    for name in open_db(context, &path)?.buckets().map_err(to_failure)? {
+        context.print_line(&String::from_utf8_lossy(&name));
     }
     Ok(())
 }
 
-/// Command `hash`: prints the hash of all rows.
-pub(crate) fn hash_all(line: &Db, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = db_path(run, &arguments(&line.args, 1)?[0])?;
-    let _lock = lock_db(run, &path)?;
-    run.start_progress("reading every row", &path, 1);
-    let hash = hash(&open_db(run, &path)?).map_err(to_failure)?;
-    run.print_line(&format!("db path: {}\nHash: {hash}", path.display()));
+/// Runs `dump-db hash`, which prints the hash of all rows.
+pub(crate) fn print_hash(args: &Db, context: &mut Context<'_>) -> Result<(), Failure> {
+    let path = resolve_db_path(context, &require_arguments(&args.args, 1)?[0])?;
+    let _lock = lock_db(context, &path)?;
+    context.start_progress("reading every row", &path, 1);
+    let hash = hash(&open_db(context, &path)?).map_err(to_failure)?;
+    context.print_line(&format!("db path: {}\nHash: {hash}", path.display()));
     Ok(())
 }
 
-/// Command `iterate-bucket`: prints a bucket from the last row to the first.
-pub(crate) fn iterate_bucket(line: &IterateBucket, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [argument, bucket] = arguments(&line.args, 2)? else { return Err(Failure::error("")) };
-    let path = db_path(run, argument)?;
-    let _lock = lock_db(run, &path)?;
-    let reader = open_db(run, &path)?;
-    let found = reader.bucket(bucket.as_bytes()).map_err(to_failure)?;
-    // The names of etcd's buckets are text.
-    let bucket = &*bucket.to_string_lossy();
-    let found = found.ok_or_else(|| to_failure(format!("got nil bucket for {bucket}")))?;
-    let decode = line.decode;
-    let limit = line.limit;
-    let mut cursor = found.cursor();
-    let mut next = cursor.last().map_err(to_failure)?;
-    let mut shown = 0;
-    while let Some((key, value)) = next {
-        let text = if decode { decoded(bucket, &key, &value)? } else { undecoded(&key, &value) };
-        run.print_line(&text);
-        shown += 1;
-        if shown == limit {
+/// Runs `dump-db iterate-bucket`, which prints the rows of a bucket in reverse order.
+pub(crate) fn iterate_bucket(
+    args: &IterateBucket,
+    context: &mut Context<'_>,
+) -> Result<(), Failure> {
+    let [argument, bucket_name] = require_arguments(&args.args, 2)? else {
+        return Err(Failure::error(""));
+    };
+    let path = resolve_db_path(context, argument)?;
+    let _lock = lock_db(context, &path)?;
+    let reader = open_db(context, &path)?;
+
+    let bucket = reader.bucket(bucket_name.as_bytes()).map_err(to_failure)?;
+    // etcd's bucket names are ASCII, so the conversion loses nothing.
+    let bucket_name = &*bucket_name.to_string_lossy();
+    let bucket = bucket.ok_or_else(|| to_failure(format!("got nil bucket for {bucket_name}")))?;
+
+    let mut cursor = bucket.cursor();
+    let mut row = cursor.last().map_err(to_failure)?;
+    let mut printed_rows = 0;
+    while let Some((key, value)) = row {
+        let text = if args.decode {
+            format_decoded_row(bucket_name, &key, &value)?
+        } else {
+            format_raw_row(&key, &value)
+        };
+        context.print_line(&text);
+        printed_rows += 1;
+        if printed_rows == args.limit {
             break;
         }
-        next = cursor.prev().map_err(to_failure)?;
+        row = cursor.prev().map_err(to_failure)?;
     }
     Ok(())
 }
 
-fn undecoded(key: &[u8], value: &[u8]) -> String {
+fn format_raw_row(key: &[u8], value: &[u8]) -> String {
     format!("key={}, value={}", quote(key), quote(value))
 }
 
-/// Decodes a row of a known bucket.
-fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
-    let bad = || to_failure(format!("row {} of bucket {bucket} cannot be decoded", quote(key)));
-    let number = || value.try_into().map(u64::from_be_bytes).map_err(|_| bad());
-    let quoted = quote(key);
+/// Formats a row according to its bucket. Rows with an unknown encoding are printed raw.
+fn format_decoded_row(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
+    let decode_error =
+        || to_failure(format!("row {} of bucket {bucket} cannot be decoded", quote(key)));
+    let decode_u64 = || value.try_into().map(u64::from_be_bytes).map_err(|_| decode_error());
+    let quoted_key = quote(key);
+
     Ok(match bucket {
-        "key" => key_row(key, value).ok_or_else(bad)?,
+        "key" => format_key_row(key, value).ok_or_else(decode_error)?,
         "lease" => {
-            let id = key.try_into().map(i64::from_be_bytes).map_err(|_| bad())?;
-            let lease = leasepb::Lease::decode(value).map_err(|_| bad())?;
+            let id = key.try_into().map(i64::from_be_bytes).map_err(|_| decode_error())?;
+            let lease = leasepb::Lease::decode(value).map_err(|_| decode_error())?;
             let ttl = lease.ttl;
-            let left = lease.remaining_ttl;
-            format!("lease ID={id:016x}, TTL={ttl}s, remaining TTL={left}s")
+            let remaining_ttl = lease.remaining_ttl;
+            format!("lease ID={id:016x}, TTL={ttl}s, remaining TTL={remaining_ttl}s")
         }
-        "auth" if key == b"authRevision" => format!("key={quoted}, value={}", number()?),
+        "auth" if key == b"authRevision" => format!("key={quoted_key}, value={}", decode_u64()?),
         "auth" => {
             let bytes: Vec<String> = value.iter().map(u8::to_string).collect();
-            format!("key={quoted}, value=[{}]", bytes.join(" "))
+            format!("key={quoted_key}, value=[{}]", bytes.join(" "))
         }
         "authRoles" => {
-            let role = authpb::Role::decode(value).map_err(|_| bad())?;
+            let role = authpb::Role::decode(value).map_err(|_| decode_error())?;
             let permissions: Option<Vec<String>> = role
                 .key_permission
                 .iter()
-                .map(|one| protobuf_text::text::<authpb::Permission>(&one.encode_to_vec()))
+                .map(|permission| {
+                    protobuf_text::format_message::<authpb::Permission>(&permission.encode_to_vec())
+                })
                 .collect();
-            let permissions = permissions.ok_or_else(bad)?.join(" ");
+            let permissions = permissions.ok_or_else(decode_error)?.join(" ");
             format!("role={}, keyPermission=[{permissions}]", quote(&role.name))
         }
         "authUsers" => {
-            let user = authpb::User::decode(value).map_err(|_| bad())?;
-            let roles: Vec<String> = user.roles.iter().map(|r| quote(r)).collect();
+            let user = authpb::User::decode(value).map_err(|_| decode_error())?;
+            let roles: Vec<String> = user.roles.iter().map(|role| quote(role)).collect();
             let option = match &user.options {
                 None => "<nil>".to_owned(),
                 Some(option) => {
-                    protobuf_text::text::<authpb::UserAddOptions>(&option.encode_to_vec())
-                        .ok_or_else(bad)?
+                    protobuf_text::format_message::<authpb::UserAddOptions>(&option.encode_to_vec())
+                        .ok_or_else(decode_error)?
                 }
             };
             format!("user={}, roles=[{}], option={option}", quote(&user.name), roles.join(" "))
         }
         "meta" if [meta::CONSISTENT_INDEX, meta::TERM].contains(&key) => {
-            format!("key={quoted}, value={}", number()?)
+            format!("key={quoted_key}, value={}", decode_u64()?)
         }
         "meta" if [meta::SCHEDULED_COMPACT_REV, meta::FINISHED_COMPACT_REV].contains(&key) => {
-            let (revision, _) = decode_revision(value).map_err(|_| bad())?;
-            format!("key={quoted}, value={{{} {}}}", revision.main, revision.sub)
+            let (revision, _) = decode_revision(value).map_err(|_| decode_error())?;
+            format!("key={quoted_key}, value={{{} {}}}", revision.main, revision.sub)
         }
-        _ => undecoded(key, value),
+        _ => format_raw_row(key, value),
     })
 }
 
-/// Decodes a row of the bucket `key`. Returns `None` if it is invalid.
-fn key_row(key: &[u8], value: &[u8]) -> Option<String> {
+/// Formats a row of the `key` bucket. Returns `None` if it cannot be decoded.
+fn format_key_row(key: &[u8], value: &[u8]) -> Option<String> {
     let (revision, tombstone) = decode_revision(key).ok()?;
     let kv = mvccpb::KeyValue::decode(value).ok()?;
     Some(format!(
@@ -157,71 +172,86 @@ fn key_row(key: &[u8], value: &[u8]) -> Option<String> {
     ))
 }
 
-/// Command `scan-keys`: reads every leaf page of the file, also those that no tree reaches.
-pub(crate) fn scan_keys(line: &ScanKeys, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [argument, start] = arguments(&line.args, 2)? else { return Err(Failure::error("")) };
-    let path = db_path(run, argument)?;
-    let start =
-        mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(to_failure)?;
-    let pages = PageFile::open(&*run.disk, &path)?;
+/// Runs `dump-db scan-keys`, which reads every leaf page, including unreachable ones.
+pub(crate) fn scan_keys(args: &ScanKeys, context: &mut Context<'_>) -> Result<(), Failure> {
+    let [argument, start_revision] = require_arguments(&args.args, 2)? else {
+        return Err(Failure::error(""));
+    };
+    let path = resolve_db_path(context, argument)?;
+    let start_revision = mainstay_cli::number::parse_int(&start_revision.to_string_lossy(), 10)
+        .map_err(to_failure)?;
+
+    let pages = PageFile::open(&*context.disk, &path)?;
     if pages.valid_metas().is_empty() {
-        run.print_error("Neither meta page can be used; assuming page size 4096. Continuing...");
+        context
+            .print_error("Neither meta page can be used; assuming page size 4096. Continuing...");
     }
-    let mut id = 2;
-    while id < pages.high_water() {
-        let node = match pages.node(id)? {
+
+    // Skip the two meta pages.
+    let mut page_id = 2;
+    while page_id < pages.high_water() {
+        let node = match pages.node(page_id)? {
             Ok(node) => node,
-            Err(why) => {
-                run.print_error(&format!("Reading page {id} failed: {why}. Continuing..."));
-                id += 1;
+            Err(reason) => {
+                context.print_error(&format!(
+                    "Reading page {page_id} failed: {reason}. Continuing..."
+                ));
+                page_id += 1;
                 continue;
             }
         };
         if node.header.flags != LEAF {
-            id += 1;
+            page_id += 1;
             continue;
         }
-        scan_leaf(run, id, &node, start);
-        id += u64::from(node.header.overflow) + 1;
+
+        scan_leaf(context, page_id, &node, start_revision);
+        page_id += u64::from(node.header.overflow) + 1;
     }
     Ok(())
 }
 
 /// Prints the revisions on a leaf page.
-fn scan_leaf(run: &mut Context<'_>, id: u64, node: &Node, start: i64) {
-    let last = usize::from(node.header.count).saturating_sub(1);
+fn scan_leaf(context: &mut Context<'_>, page_id: u64, node: &Node, start_revision: i64) {
+    let last_index = usize::from(node.header.count).saturating_sub(1);
     for i in 0..usize::from(node.header.count) {
         let Some(row) = node.row(i) else {
-            run.print_error(&format!(
-                "Reading page {id} failed: element {i} is outside the page. Continuing..."
+            context.print_error(&format!(
+                "Reading page {page_id} failed: element {i} is outside the page. Continuing..."
             ));
             break;
         };
+
         if row.is_bucket {
-            // A small bucket is stored inline, within the page that holds the buckets' names.
+            // A small bucket is stored inline, in the page that holds its name.
             if let Some(BucketValue::Inline { page, .. }) = row.bucket()
                 && row.key == Bucket::Key.name()
-                && let Some(inline) = Node::inline(page).filter(|inline| inline.fault().is_none())
+                && let Some(inline_node) =
+                    Node::inline(page).filter(|inline_node| inline_node.fault().is_none())
             {
-                scan_leaf(run, id, &inline, start);
+                scan_leaf(context, page_id, &inline_node, start_revision);
             }
             continue;
         }
-        // The page belongs to another bucket.
+
+        // A key that is not a revision usually means that the page belongs to another bucket.
         let Ok((revision, _)) = decode_revision(row.key) else {
             let key = hex::encode(row.key);
-            run.print_error(&format!(
-                "Decoding revision failed, pageID: {id}, index: {i}, key: {key}"
+            context.print_error(&format!(
+                "Decoding revision failed, pageID: {page_id}, index: {i}, key: {key}"
             ));
             continue;
         };
-        if start != 0 && revision.main < start {
+        if start_revision != 0 && revision.main < start_revision {
             continue;
         }
-        match key_row(row.key, row.value) {
-            Some(text) => run.print_line(&format!("pageID={id}, index={i}/{last}, {text}")),
-            None => run.print_error(&format!(
-                "Decoding value failed, pageID: {id}, index: {i}, rev: {revision}"
+
+        match format_key_row(row.key, row.value) {
+            Some(text) => {
+                context.print_line(&format!("pageID={page_id}, index={i}/{last_index}, {text}"))
+            }
+            None => context.print_error(&format!(
+                "Decoding value failed, pageID: {page_id}, index: {i}, rev: {revision}"
             )),
         }
     }

@@ -1,4 +1,4 @@
-//! Encrypted snapshot files.
+//! Decryption of snapshot files.
 
 use std::fs::File;
 use std::io;
@@ -10,38 +10,50 @@ use mainstay_encryption::Keys;
 
 use crate::scratch::ScratchFile;
 
-/// The plain form of a snapshot file.
-pub(crate) struct Plain {
+/// An unencrypted snapshot file: either the original or a temporary decrypted copy.
+pub(crate) struct PlaintextSnapshot {
     pub(crate) path: PathBuf,
     _copy: Option<ScratchFile>,
 }
 
-impl Plain {
-    /// Decrypts a file into `TMPDIR` if there are keys. Without keys, refuses an encrypted file.
-    pub(crate) fn of(file: &Path, keys: Option<&Path>) -> anyhow::Result<Plain> {
-        let Some(keys) = keys else {
-            // The caller reports a file that cannot be read, in etcd's words.
+impl PlaintextSnapshot {
+    /// Decrypts `file` into `TMPDIR` if `keys_file` is set. Otherwise `file` must be unencrypted.
+    pub(crate) fn prepare(
+        file: &Path,
+        keys_file: Option<&Path>,
+    ) -> anyhow::Result<PlaintextSnapshot> {
+        let Some(keys_file) = keys_file else {
+            // If the file is unreadable, the caller reports that with upstream's message.
             if file.is_file() && mainstay_encryption::is_encrypted(file).unwrap_or(false) {
                 bail!("{} is encrypted: pass --encryption-provider-config", file.display());
             }
-            return Ok(Plain { path: file.to_owned(), _copy: None });
+            return Ok(PlaintextSnapshot { path: file.to_owned(), _copy: None });
         };
+
         let mut copy = ScratchFile::new(None)?;
-        decrypt(file, keys, &mut copy.file)?;
-        Ok(Plain { path: copy.path.clone(), _copy: Some(copy) })
+        decrypt(file, keys_file, &mut copy.file)?;
+        Ok(PlaintextSnapshot { path: copy.path.clone(), _copy: Some(copy) })
     }
 }
 
-/// Writes the plain bytes of a file.
-pub(crate) fn decrypt(file: &Path, keys: &Path, to: &mut File) -> anyhow::Result<()> {
-    let mut copy =
-        || io::copy(&mut Keys::new(Some(keys)).decrypt(Box::new(File::open(file)?))?, to);
-    copy().map(drop).with_context(|| format!("{} cannot be decrypted", file.display()))
+/// Decrypts `file` and writes the plaintext to `destination`.
+pub(crate) fn decrypt(file: &Path, keys_file: &Path, destination: &mut File) -> anyhow::Result<()> {
+    let mut copy_plaintext = || -> io::Result<()> {
+        let keys = Keys::new(Some(keys_file));
+        let mut plaintext = keys.decrypt(Box::new(File::open(file)?))?;
+        io::copy(&mut plaintext, destination)?;
+        Ok(())
+    };
+    copy_plaintext().with_context(|| format!("{} cannot be decrypted", file.display()))
 }
 
 /// Runs `encryption decrypt`.
-pub(crate) fn decrypt_to(from: &Path, to: &Path, keys: &Path) -> anyhow::Result<()> {
-    let mut plain = ScratchFile::for_name(to)?;
-    decrypt(from, keys, &mut plain.file)?;
-    plain.give_name(to)
+pub(crate) fn decrypt_file(
+    source: &Path,
+    destination: &Path,
+    keys_file: &Path,
+) -> anyhow::Result<()> {
+    let mut plaintext_file = ScratchFile::for_destination(destination)?;
+    decrypt(source, keys_file, &mut plaintext_file.file)?;
+    plaintext_file.persist(destination)
 }

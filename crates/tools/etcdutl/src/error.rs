@@ -2,21 +2,22 @@
 
 use mainstay_cli::args::UsageError;
 
-/// Any error.
-pub(crate) const ERROR: u8 = 1;
-/// The command does not support this form of output.
-pub(crate) const BAD_FEATURE: u8 = 4;
-/// Wrong arguments.
-pub(crate) const BAD_ARGS: u8 = 128;
+/// Exit code for errors that have no more specific code.
+pub(crate) const EXIT_ERROR: u8 = 1;
+/// Exit code for an unsupported output format.
+pub(crate) const EXIT_BAD_FEATURE: u8 = 4;
+/// Exit code for invalid arguments.
+pub(crate) const EXIT_BAD_ARGS: u8 = 128;
 
-/// Error that ends the program with a code other than 0.
+/// An error that makes `etcdutl` exit with a non-zero code.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Failure=EtcdutlFailure
 pub struct Failure {
     /// The exit code: 1, 4 or 128.
     pub code: u8,
-    /// Text behind `Error: `; nothing is printed when it is empty.
+    /// The message to print after `Error: `. Nothing is printed if it is empty.
     pub message: String,
-    /// Text that follows the message unchanged.
+    /// Usage text to print verbatim after the message.
     pub usage: String,
 }
 
@@ -26,20 +27,20 @@ impl Failure {
         Failure { code, message: message.into(), usage: String::new() }
     }
 
-    /// Returns an error with code 1.
+    /// Returns a general error, with exit code 1.
     pub fn error(message: impl Into<String>) -> Failure {
-        Failure::new(ERROR, message)
+        Failure::new(EXIT_ERROR, message)
     }
 
-    /// Returns an error about wrong arguments, with code 128.
+    /// Returns an error for invalid arguments, with exit code 128.
     pub fn bad_args(message: impl Into<String>) -> Failure {
-        Failure::new(BAD_ARGS, message)
+        Failure::new(EXIT_BAD_ARGS, message)
     }
 }
 
 impl From<UsageError> for Failure {
-    fn from(line: UsageError) -> Failure {
-        Failure { code: ERROR, message: line.message, usage: line.usage }
+    fn from(error: UsageError) -> Failure {
+        Failure { code: EXIT_ERROR, message: error.message, usage: error.usage }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Command `hashkv`: prints the hash of the key-value history (disk.md 7.2), computed from the file
-//! alone.
+//! The `hashkv` command, which computes the hash of the key-value history (disk.md 7.2) directly
+//! from a database file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,137 +13,152 @@ use mainstay_cli::table::table;
 use mainstay_types::Revision;
 
 use crate::context::OutputFormat;
-use crate::data_dir::{lock_db, one_argument, open_member_db, to_failure};
+use crate::data_dir::{lock_db, open_member_db, require_one_argument, to_failure};
 use crate::{Context, Failure};
 
-/// Result of `hashkv`.
+/// The hash of the key-value history, and the range of revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HashKv {
+pub(crate) struct KvHash {
     pub(crate) hash: u32,
     pub(crate) revision: i64,
-    pub(crate) compacted: i64,
+    pub(crate) compact_revision: i64,
 }
 
-/// Prints the hash of a file's history.
-pub(crate) fn run(line: &etcdutl::HashKv, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = Path::new(one_argument(&line.args)?);
-    run.refuse_protobuf()?;
-    let _lock = lock_db(run, path)?;
-    run.start_progress("reading every revision", path, 2);
-    let answer = of(&open_member_db(run, path)?, line.rev)?;
+/// Prints the hash of the key-value history in a database file.
+pub(crate) fn run(args: &etcdutl::HashKv, context: &mut Context<'_>) -> Result<(), Failure> {
+    let path = Path::new(require_one_argument(&args.args)?);
+    context.reject_protobuf_format()?;
+
+    let _lock = lock_db(context, path)?;
+    context.start_progress("reading every revision", path, 2);
+    let result = compute_hash(&open_member_db(context, path)?, args.rev)?;
+
     let cells =
-        [answer.hash.to_string(), answer.revision.to_string(), answer.compacted.to_string()];
-    match run.format {
-        OutputFormat::Simple | OutputFormat::Protobuf => run.print_line(&cells.join(", ")),
+        [result.hash.to_string(), result.revision.to_string(), result.compact_revision.to_string()];
+    match context.format {
+        OutputFormat::Simple | OutputFormat::Protobuf => context.print_line(&cells.join(", ")),
         OutputFormat::Json => {
             let object = Object::default()
-                .number("hash", answer.hash)
-                .number("hashRevision", answer.revision)
-                .number("compactRevision", answer.compacted);
-            run.print_line(&object.end().line());
+                .number("hash", result.hash)
+                .number("hashRevision", result.revision)
+                .number("compactRevision", result.compact_revision);
+            context.print_line(&object.end().line());
         }
         OutputFormat::Fields => {
             for (name, cell) in ["Hash", "Hash revision", "Compact revision"].iter().zip(&cells) {
-                run.print_line(&format!("\"{name}\" : {cell}"));
+                context.print_line(&format!("\"{name}\" : {cell}"));
             }
         }
         OutputFormat::Table => {
-            let head = ["HASH", "HASH REVISION", "COMPACT REVISION"];
-            run.print_line(&table(&head, &[cells.to_vec()]));
+            let header = ["HASH", "HASH REVISION", "COMPACT REVISION"];
+            context.print_line(&table(&header, &[cells.to_vec()]));
         }
     }
     Ok(())
 }
 
-/// Computes the hash up to a revision (0: the current one).
-pub(crate) fn of(reader: &Reader, revision: i64) -> Result<HashKv, Failure> {
-    let history = History::read(reader)?;
-    let compacted = history.compacted;
-    if revision > 0 && revision < compacted {
+/// Computes the hash up to `requested_revision`, where 0 means the current revision.
+pub(crate) fn compute_hash(reader: &Reader, requested_revision: i64) -> Result<KvHash, Failure> {
+    let index = RevisionIndex::read(reader)?;
+    let compact_revision = index.compact_revision;
+    if requested_revision > 0 && requested_revision < compact_revision {
         return Err(Failure::error("mvcc: required revision has been compacted"));
     }
-    if revision > history.current {
+    if requested_revision > index.current_revision {
         return Err(Failure::error("mvcc: required revision is a future revision"));
     }
-    let until = if revision == 0 { history.current } else { revision };
-    let mut keep = history.revisions_kept_at(until);
-    if keep.is_empty() {
-        // If no key exists at `until`, the old rows in the file may differ between members. The
-        // rows that a compaction keeps are equal on all members.
-        keep = history.revisions_kept_at(compacted);
+
+    let hash_revision =
+        if requested_revision == 0 { index.current_revision } else { requested_revision };
+    let mut kept_revisions = index.revisions_kept_at(hash_revision);
+    if kept_revisions.is_empty() {
+        // If no key exists at `hash_revision`, the old rows in the file may differ between
+        // members. The rows that survive a compaction are the same on all members.
+        kept_revisions = index.revisions_kept_at(compact_revision);
     }
+
     let mut hash = crc32c::crc32c(Bucket::Key.name());
-    each_row(reader, |at, tombstone, key, value| {
-        let is_old = at.main <= compacted && !keep.contains(&at);
-        if at.main <= until && !is_old && !(at.main == compacted && tombstone) {
+    visit_key_rows(reader, |revision, is_tombstone, key, value| {
+        let is_compacted = revision.main <= compact_revision && !kept_revisions.contains(&revision);
+        let is_compacted_tombstone = revision.main == compact_revision && is_tombstone;
+        if revision.main <= hash_revision && !is_compacted && !is_compacted_tombstone {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
         }
         Ok(())
     })?;
-    Ok(HashKv { hash, revision: until, compacted })
+    Ok(KvHash { hash, revision: hash_revision, compact_revision })
 }
 
 /// All revisions of every key.
-struct History {
+struct RevisionIndex {
+    /// Each key's revisions in ascending order, paired with whether they are tombstones.
     keys: BTreeMap<Bytes, Vec<(Revision, bool)>>,
-    current: i64,
-    compacted: i64,
+    current_revision: i64,
+    compact_revision: i64,
 }
 
-impl History {
-    fn read(reader: &Reader) -> Result<History, Failure> {
+impl RevisionIndex {
+    fn read(reader: &Reader) -> Result<RevisionIndex, Failure> {
         let mut keys: BTreeMap<Bytes, Vec<(Revision, bool)>> = BTreeMap::new();
-        let mut newest = 0;
-        each_row(reader, |at, tombstone, _, value| {
+        let mut newest_revision = 0;
+        visit_key_rows(reader, |revision, is_tombstone, _, value| {
             let kv = KeyValueRef::decode(value).ok_or_else(|| {
-                to_failure(format!("the row of revision {at} is not a key-value pair"))
+                to_failure(format!("the row of revision {revision} is not a key-value pair"))
             })?;
-            newest = newest.max(at.main);
+            newest_revision = newest_revision.max(revision.main);
             match keys.get_mut(kv.key) {
-                Some(revisions) => revisions.push((at, tombstone)),
+                Some(revisions) => revisions.push((revision, is_tombstone)),
                 None => {
-                    keys.insert(Bytes::copy_from_slice(kv.key), vec![(at, tombstone)]);
+                    keys.insert(Bytes::copy_from_slice(kv.key), vec![(revision, is_tombstone)]);
                 }
             }
             Ok(())
         })?;
-        let scheduled = compaction(reader, meta::SCHEDULED_COMPACT_REV)?;
-        let compacted = compaction(reader, meta::FINISHED_COMPACT_REV)?.max(scheduled);
-        Ok(History { keys, current: newest.max(compacted).max(1), compacted })
+
+        let scheduled_revision = read_compact_revision(reader, meta::SCHEDULED_COMPACT_REV)?;
+        let compact_revision =
+            read_compact_revision(reader, meta::FINISHED_COMPACT_REV)?.max(scheduled_revision);
+        Ok(RevisionIndex {
+            keys,
+            current_revision: newest_revision.max(compact_revision).max(1),
+            compact_revision,
+        })
     }
 
-    /// Returns the revisions that a compaction at revision `at` would keep among those up to `at`.
-    fn revisions_kept_at(&self, at: i64) -> BTreeSet<Revision> {
-        let newest = |revisions: &Vec<(Revision, bool)>| {
-            let is =
-                revisions.partition_point(|(revision, _)| revision.main <= at).checked_sub(1)?;
-            let (revision, tombstone) = revisions[is];
-            (!tombstone).then_some(revision)
+    /// Returns the revisions up to `main_revision` that a compaction at that revision would keep.
+    fn revisions_kept_at(&self, main_revision: i64) -> BTreeSet<Revision> {
+        let find_live_revision = |revisions: &Vec<(Revision, bool)>| {
+            let index = revisions
+                .partition_point(|(revision, _)| revision.main <= main_revision)
+                .checked_sub(1)?;
+            let (revision, is_tombstone) = revisions[index];
+            (!is_tombstone).then_some(revision)
         };
-        self.keys.values().filter_map(newest).collect()
+        self.keys.values().filter_map(find_live_revision).collect()
     }
 }
 
-/// Reads the revision of a compaction from a row of the bucket `meta`; -1 without such a row.
-pub(crate) fn compaction(reader: &Reader, key: &[u8]) -> Result<i64, Failure> {
+/// Reads a compaction revision from the `meta` bucket. Returns -1 if the row does not exist.
+pub(crate) fn read_compact_revision(reader: &Reader, key: &[u8]) -> Result<i64, Failure> {
     let Some(value) = reader.get(Bucket::Meta.name(), key).map_err(to_failure)? else {
         return Ok(-1);
     };
-    Ok(decode_revision(&value).map_err(to_failure)?.0.main)
+    let (revision, _) = decode_revision(&value).map_err(to_failure)?;
+    Ok(revision.main)
 }
 
-/// Calls `visit` for every row of the bucket `key`, with revision, tombstone, raw key and raw
-/// value.
-pub(crate) fn each_row(
+/// Calls `visit` with the revision, tombstone flag, raw key and raw value of every row in the `key`
+/// bucket.
+pub(crate) fn visit_key_rows(
     reader: &Reader,
     mut visit: impl FnMut(Revision, bool, &[u8], &[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut cursor = reader.cursor(Bucket::Key.name()).map_err(to_failure)?;
-    let mut next = cursor.first().map_err(to_failure)?;
-    while let Some((key, value)) = next {
-        let (at, tombstone) = decode_revision(&key).map_err(to_failure)?;
-        visit(at, tombstone, &key, &value)?;
-        next = cursor.next().map_err(to_failure)?;
+    let mut row = cursor.first().map_err(to_failure)?;
+    while let Some((key, value)) = row {
+        let (revision, is_tombstone) = decode_revision(&key).map_err(to_failure)?;
+        visit(revision, is_tombstone, &key, &value)?;
+        row = cursor.next().map_err(to_failure)?;
     }
     Ok(())
 }

@@ -1,5 +1,12 @@
-//! Commands of `etcdutl`, which work on files without a server. File locks refuse a directory that
-//! a server has open.
+//! The commands of `etcdutl`, which inspect and repair data directories, snapshot files and
+//! archives without a server.
+//!
+//! This crate must not depend on the etcd client: commands that need a running cluster belong in
+//! `etcdctl`. Commands that modify a data directory take the same file locks as a server, so they
+//! cannot run while a member has the directory open.
+//!
+//! Start reading at [`run`], which dispatches to one module per command. The flags are defined
+//! in `mainstay-cli`, and [`Context`] provides the disk and the output streams.
 
 pub mod archive;
 mod bbolt;
@@ -36,80 +43,93 @@ use mainstay_cli::etcdutl::{
     Bbolt, Check, Command, DumpDb, DumpLogs, Encryption, Etcdutl, Snapshot,
 };
 
-/// Parses a command line and runs the command. `called` is the name by which the program was
-/// called.
-pub fn run(called: &OsStr, args: &[OsString], run: &mut Context<'_>) -> Result<(), Failure> {
-    let mut line: Etcdutl = match args::parse(&with_program_command(called, args)) {
-        Ok(line) => line,
+/// Parses a command line and runs the command. `binary_name` is the name under which the binary was
+/// invoked, and `raw_args` are the arguments after it.
+///
+/// # Errors
+/// Fails if the command line is invalid or the command fails. The error contains the exit code.
+pub fn run(
+    binary_name: &OsStr,
+    raw_args: &[OsString],
+    context: &mut Context<'_>,
+) -> Result<(), Failure> {
+    let mut cli: Etcdutl = match args::parse(&normalize_args(binary_name, raw_args)) {
+        Ok(cli) => cli,
         Err(NoCommand::Usage(error)) => return Err(error.into()),
         Err(NoCommand::Help(help)) => {
-            run.print_line(help.trim_end());
+            context.print_line(help.trim_end());
             return Ok(());
         }
     };
-    if let Command::Archive(command) = &mut line.command {
+
+    if let Command::Archive(command) = &mut cli.command {
         command.allow_missing_url();
     }
-    run.set_format(&line.write_out)?;
-    run.lock_timeout = line.timeout;
-    match &line.command {
-        Command::Options => run.print_line(args::global_options::<Etcdutl>().trim_end()),
-        Command::Completion(shell) => run.print_line(shell.script(Etcdutl::command()).trim_end()),
-        Command::Version => version::print_version(run),
-        Command::Defrag(line) => {
-            data_dir::no_arguments("defrag", &line.surplus)?;
-            defrag::run(&line.data_dir, run)?;
+    context.set_format(&cli.write_out)?;
+    context.lock_timeout = cli.timeout;
+
+    match &cli.command {
+        Command::Options => context.print_line(args::global_options::<Etcdutl>().trim_end()),
+        Command::Completion(shell) => {
+            context.print_line(shell.script(Etcdutl::command()).trim_end())
         }
-        Command::Archive(command) => archive::run(command, run)?,
+        Command::Version => version::print_version(context),
+        Command::Defrag(args) => {
+            data_dir::reject_arguments("defrag", &args.surplus)?;
+            defrag::run(&args.data_dir, context)?;
+        }
+        Command::Archive(command) => archive::run(command, context)?,
         Command::Encryption(Encryption::Decrypt { from, to, encryption_provider_config }) => {
-            encryption::decrypt_to(from, to, encryption_provider_config)?;
+            encryption::decrypt_file(from, to, encryption_provider_config)?;
         }
-        Command::Hashkv(line) => hashkv::run(line, run)?,
-        Command::Migrate(line) => migrate::run(line, run)?,
-        Command::Verify(line) => verify::run(line, run)?,
-        Command::Check(Check::V2store(line)) => v2store::run(line, run)?,
-        Command::Recover(line) => recover::run(line, run)?,
-        Command::Repair(line) => repair::run(line, run)?,
-        Command::DumpDb(DumpDb::ListBucket(line)) => dump_db::list_bucket(line, run)?,
-        Command::DumpDb(DumpDb::IterateBucket(line)) => dump_db::iterate_bucket(line, run)?,
-        Command::DumpDb(DumpDb::ScanKeys(line)) => dump_db::scan_keys(line, run)?,
-        Command::DumpDb(DumpDb::Hash(line)) => dump_db::hash_all(line, run)?,
-        Command::Bbolt(Bbolt::Check(line)) => bbolt::check(line, run)?,
-        Command::Bbolt(Bbolt::Info(line)) => bbolt::info(line, run)?,
-        Command::Bbolt(Bbolt::Buckets(line)) => bbolt::buckets(line, run)?,
-        Command::Bbolt(Bbolt::Keys(line)) => bbolt::keys(line, run)?,
-        Command::Bbolt(Bbolt::Get(line)) => bbolt::get(line, run)?,
-        Command::Bbolt(Bbolt::Pages(line)) => bbolt::pages(line, run)?,
-        Command::Bbolt(Bbolt::Page(line)) => bbolt::page(line, run)?,
-        Command::Bbolt(Bbolt::Stats(line)) => bbolt::stats(line, run)?,
-        Command::DumpLogs(line) => dump_logs::run(line, run)?,
-        Command::Snapshot(Snapshot::Status(line)) => snapshot::status(line, run)?,
-        Command::Snapshot(Snapshot::Restore(line)) => snapshot::restore(line, run)?,
+        Command::Hashkv(args) => hashkv::run(args, context)?,
+        Command::Migrate(args) => migrate::run(args, context)?,
+        Command::Verify(args) => verify::run(args, context)?,
+        Command::Check(Check::V2store(args)) => v2store::run(args, context)?,
+        Command::Recover(args) => recover::run(args, context)?,
+        Command::Repair(args) => repair::run(args, context)?,
+        Command::DumpDb(DumpDb::ListBucket(args)) => dump_db::list_bucket(args, context)?,
+        Command::DumpDb(DumpDb::IterateBucket(args)) => dump_db::iterate_bucket(args, context)?,
+        Command::DumpDb(DumpDb::ScanKeys(args)) => dump_db::scan_keys(args, context)?,
+        Command::DumpDb(DumpDb::Hash(args)) => dump_db::print_hash(args, context)?,
+        Command::Bbolt(Bbolt::Check(args)) => bbolt::check(args, context)?,
+        Command::Bbolt(Bbolt::Info(args)) => bbolt::print_info(args, context)?,
+        Command::Bbolt(Bbolt::Buckets(args)) => bbolt::list_buckets(args, context)?,
+        Command::Bbolt(Bbolt::Keys(args)) => bbolt::list_keys(args, context)?,
+        Command::Bbolt(Bbolt::Get(args)) => bbolt::print_value(args, context)?,
+        Command::Bbolt(Bbolt::Pages(args)) => bbolt::list_pages(args, context)?,
+        Command::Bbolt(Bbolt::Page(args)) => bbolt::print_pages(args, context)?,
+        Command::Bbolt(Bbolt::Stats(args)) => bbolt::print_stats(args, context)?,
+        Command::DumpLogs(args) => dump_logs::run(args, context)?,
+        Command::Snapshot(Snapshot::Status(args)) => snapshot::status(args, context)?,
+        Command::Snapshot(Snapshot::Restore(args)) => snapshot::restore(args, context)?,
     }
     Ok(())
 }
 
-/// Returns the arguments with the command that the program's name selects. The single dashes of
-/// `etcd-dump-logs` are doubled.
-fn with_program_command(called: &OsStr, args: &[OsString]) -> Vec<OsString> {
-    let name = Path::new(called).file_name().and_then(OsStr::to_str);
-    let mut all: Vec<OsString> = match name {
+/// Translates the command line of `etcd-dump-logs` or `etcd-dump-db` into an `etcdutl` subcommand.
+/// Go-style flags of `dump-logs`, such as `-raw`, get a second dash.
+fn normalize_args(binary_name: &OsStr, args: &[OsString]) -> Vec<OsString> {
+    let name = Path::new(binary_name).file_name().and_then(OsStr::to_str);
+    let mut normalized_args: Vec<OsString> = match name {
         Some("etcd-dump-logs") => vec!["dump-logs".into()],
         Some("etcd-dump-db") => vec!["dump-db".into()],
         _ => Vec::new(),
     };
-    all.extend_from_slice(args);
-    if all.first().is_some_and(|first| first == "dump-logs") {
+    normalized_args.extend_from_slice(args);
+
+    if normalized_args.first().is_some_and(|first| first == "dump-logs") {
         let command = DumpLogs::augment_args(clap::Command::new("dump-logs"));
-        for arg in &mut all[1..] {
-            let bare = arg.as_bytes().strip_prefix(b"-").filter(|bare| !bare.starts_with(b"-"));
-            let name = bare.and_then(|bare| bare.split(|byte| *byte == b'=').next());
-            let is = |known: &str| name == Some(known.as_bytes());
-            if is("help") || command.get_arguments().filter_map(clap::Arg::get_long).any(is) {
-                let one_dash = std::mem::replace(arg, "-".into());
-                arg.push(one_dash);
+        for arg in &mut normalized_args[1..] {
+            let flag = arg.as_bytes().strip_prefix(b"-").filter(|flag| !flag.starts_with(b"-"));
+            let flag_name = flag.and_then(|flag| flag.split(|byte| *byte == b'=').next());
+            let matches_flag = |long_name: &str| flag_name == Some(long_name.as_bytes());
+            let mut long_names = command.get_arguments().filter_map(clap::Arg::get_long);
+            if matches_flag("help") || long_names.any(matches_flag) {
+                let single_dash_flag = std::mem::replace(arg, "-".into());
+                arg.push(single_dash_flag);
             }
         }
     }
-    all
+    normalized_args
 }

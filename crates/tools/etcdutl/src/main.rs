@@ -1,5 +1,8 @@
-//! `etcdutl`: reads and repairs etcd's files without a server. Under the names `etcd-dump-logs` and
-//! `etcd-dump-db` it replaces these tools.
+//! The `etcdutl` binary, which reads and repairs etcd's files without a server. When invoked as
+//! `etcd-dump-logs` or `etcd-dump-db`, it behaves like that tool.
+//!
+//! This file only sets up the standard streams and the exit code, and knows nothing about
+//! individual commands. Start reading at `mainstay_etcdutl::run`.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -12,14 +15,16 @@ use mainstay_etcdutl::Context;
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
     let mut args = std::env::args_os();
-    let called = args.next().unwrap_or_default();
+    let binary_name = args.next().unwrap_or_default();
     let args: Vec<OsString> = args.collect();
-    let mut out = std::io::BufWriter::with_capacity(1 << 16, Blocking(std::io::stdout().lock()));
-    let mut log = Blocking(std::io::stderr());
-    let mut run = Context::new(Arc::new(OsDisk::new()), &mut out, &mut log);
-    let result = mainstay_etcdutl::run(&called, &args, &mut run);
+
+    let mut stdout = std::io::BufWriter::with_capacity(1 << 16, Blocking(std::io::stdout().lock()));
+    let mut stderr = Blocking(std::io::stderr());
+    let mut context = Context::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    let result = mainstay_etcdutl::run(&binary_name, &args, &mut context);
     // A closed standard output does not turn a success into an error.
-    let _ = out.flush();
+    let _ = stdout.flush();
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

@@ -1,4 +1,4 @@
-//! Command `migrate`: changes the storage version of a data directory (disk.md 9).
+//! The `migrate` command, which changes the storage version of a data directory (disk.md 9).
 
 use bytes::Bytes;
 use mainstay_backend::bolt::{Reader, WriteBatch};
@@ -10,130 +10,152 @@ use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::EntryKind;
 use mainstay_types::{ETCD_VERSION, Version};
 
-use crate::configuration::Configuration;
+use crate::configuration::RaftConfiguration;
 use crate::data_dir::{
-    DataDir, lock_db, newest_mark, no_arguments, open_db, open_member_db_for_changes, to_failure,
+    DataDir, lock_db, open_db, open_member_db_for_changes, read_newest_mark, reject_arguments,
+    to_failure,
 };
 use crate::{Context, Failure};
 
 const V3_5: Version = Version::major_minor(3, 5);
-/// First schema that stores its version.
+/// The first schema that records its storage version in the database.
 const V3_6: Version = Version::major_minor(3, 6);
 
-/// Changes the storage version.
-pub(crate) fn run(line: &Migrate, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments("migrate", &line.surplus)?;
-    let target = target_version(line.target_version.as_str())?;
-    let dir = DataDir::new(&line.data_dir);
-    let lock = lock_db(run, &dir.db)?;
-    let reader = open_db(run, &dir.db)?;
-    let current = detect(&reader).inspect_err(|_| {
-        run.error(
+/// Changes the storage version to `--target-version`.
+pub(crate) fn run(args: &Migrate, context: &mut Context<'_>) -> Result<(), Failure> {
+    reject_arguments("migrate", &args.surplus)?;
+    let target = parse_target_version(args.target_version.as_str())?;
+    let dir = DataDir::new(&args.data_dir);
+    let lock = lock_db(context, &dir.db)?;
+    let reader = open_db(context, &dir.db)?;
+
+    let current_version = detect_storage_version(&reader).inspect_err(|_| {
+        context.error(
             "failed to detect storage version. Please make sure you are using data dir from etcd v3.5 and older",
             Object::default(),
         );
     })?;
-    if current == target {
-        let version = format!("{}.{}", current.major, current.minor);
+    if current_version == target {
+        let version = format!("{}.{}", current_version.major, current_version.minor);
         let fields = Object::default().text("storage-version", &version);
-        run.info("storage version up-to-date", fields);
+        context.info("storage version up-to-date", fields);
         return Ok(());
     }
-    let needed = version_of_log(run, &dir).inspect_err(|failure| {
+
+    let required_version = min_version_for_log(context, &dir).inspect_err(|failure| {
         let fields = Object::default().text("error", &failure.message);
-        run.error("Failed to finalize config", fields);
+        context.error("Failed to finalize config", fields);
     })?;
-    // Check the migration, which `--force` can override, step by step.
-    let migration = plan(current, target)
-        .and_then(|steps| may_go_down(current, target, needed).map(|()| steps))
-        .and_then(|steps| may_go_up(run, &dir, current).map(|()| steps));
+
+    // `--force` overrides all of these checks.
+    let migration = plan_migration(current_version, target).and_then(|steps| {
+        check_downgrade(current_version, target, required_version)?;
+        check_upgrade(context, &dir, current_version)?;
+        Ok(steps)
+    });
     let steps = match migration {
         Ok(steps) => steps,
-        Err(failure) if line.force => {
+        Err(failure) if args.force => {
             let fields = Object::default().text("error", &failure.message);
-            run.info("normal migrate failed, trying with force", fields);
+            context.info("normal migrate failed, trying with force", fields);
             vec![target]
         }
         Err(failure) => return Err(failure),
     };
-    drop((reader, lock));
-    write_version(run, &dir, target)?;
+
+    drop(reader);
+    drop(lock);
+    write_version(context, &dir, target)?;
     for step in steps {
         let fields = Object::default().text("new-storage-version", &step.to_string());
-        run.info("updated storage version", fields);
+        context.info("updated storage version", fields);
     }
     Ok(())
 }
 
-/// Parses `X.Y`, from 3.5 on.
-fn target_version(text: &str) -> Result<Version, Failure> {
+/// Parses a version of the form `X.Y`, which must be at least 3.5.
+fn parse_target_version(text: &str) -> Result<Version, Failure> {
     if text.matches('.').count() != 1 {
         let text = quote(text.as_bytes());
-        let what = format!("wrong target version format, expected \"X.Y\", got {text}");
-        return Err(Failure::bad_args(what));
+        let message = format!("wrong target version format, expected \"X.Y\", got {text}");
+        return Err(Failure::bad_args(message));
     }
+
     let version: Version = text
         .parse()
-        .map_err(|e| Failure::bad_args(format!("failed to parse target version: {e}")))?;
+        .map_err(|error| Failure::bad_args(format!("failed to parse target version: {error}")))?;
     if version < V3_5 {
         let major = version.major;
         let minor = version.minor;
-        let what = format!("target version \"{major}.{minor}\" not supported. Minimal \"3.5\"");
-        return Err(Failure::bad_args(what));
+        let message = format!("target version \"{major}.{minor}\" not supported. Minimal \"3.5\"");
+        return Err(Failure::bad_args(message));
     }
     Ok(version)
 }
 
-/// Returns the storage version of a db.
-pub(crate) fn detect(reader: &Reader) -> Result<Version, Failure> {
-    let get = |key| reader.get(Bucket::Meta.name(), key).map_err(to_failure);
-    if let Some(text) = get(meta::STORAGE_VERSION)?
+/// Returns the storage version of a database. etcd 3.5 records none, but does record a term.
+pub(crate) fn detect_storage_version(reader: &Reader) -> Result<Version, Failure> {
+    let read_meta_row = |key| reader.get(Bucket::Meta.name(), key).map_err(to_failure);
+    if let Some(text) = read_meta_row(meta::STORAGE_VERSION)?
         && let Some(version) = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok())
     {
         return Ok(version);
     }
-    match get(meta::TERM)? {
+
+    match read_meta_row(meta::TERM)? {
         Some(term) if term.iter().any(|byte| *byte != 0) => Ok(V3_5),
         _ => Err(Failure::error("missing term information")),
     }
 }
 
-/// Returns the versions from `current` to `target`, without the first.
-fn plan(current: Version, target: Version) -> Result<Vec<Version>, Failure> {
-    if current.major != target.major {
+/// Returns each minor version after `current_version` on the way to `target`, including `target`.
+fn plan_migration(current_version: Version, target: Version) -> Result<Vec<Version>, Failure> {
+    if current_version.major != target.major {
         return Err(Failure::error(
             "cannot create migration plan: changing major storage version is not supported",
         ));
     }
-    let highest = current.minor.max(target.minor);
-    if highest > ETCD_VERSION.minor {
-        // The error names the first unknown step.
-        let unknown = match current.minor > target.minor {
-            true => current.minor,
-            false => current.minor.max(ETCD_VERSION.minor) + 1,
+
+    let max_minor = current_version.minor.max(target.minor);
+    if max_minor > ETCD_VERSION.minor {
+        // The error reports the first unsupported version along the way.
+        let unsupported_minor = if current_version.minor > target.minor {
+            current_version.minor
+        } else {
+            current_version.minor.max(ETCD_VERSION.minor) + 1
         };
-        let version = Version::major_minor(current.major, unknown);
+        let version = Version::major_minor(current_version.major, unsupported_minor);
         return Err(Failure::error(format!(
             "cannot create migration plan: version \"{version}\" is not supported"
         )));
     }
-    let line = |minor| Version::major_minor(current.major, minor);
-    Ok(match current.minor < target.minor {
-        true => (current.minor + 1..=target.minor).map(line).collect(),
-        false => (target.minor..current.minor).rev().map(line).collect(),
+
+    let with_minor = |minor| Version::major_minor(current_version.major, minor);
+    Ok(if current_version.minor < target.minor {
+        (current_version.minor + 1..=target.minor).map(with_minor).collect()
+    } else {
+        (target.minor..current_version.minor).rev().map(with_minor).collect()
     })
 }
 
-/// Refuses a db of 3.5 with outdated rows of members, which later versions believe.
-fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), Failure> {
-    if current != V3_5 {
+/// Rejects a 3.5 database with outdated member rows, because later versions trust those rows.
+fn check_upgrade(
+    context: &Context<'_>,
+    dir: &DataDir,
+    current_version: Version,
+) -> Result<(), Failure> {
+    if current_version != V3_5 {
         return Ok(());
     }
-    let db = crate::repair::describe(run, dir)?;
-    let mark = newest_mark(run, dir)?;
-    let entries = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
-    let logged = Configuration::read(run, dir, &db, &mark, &entries)?.conf_state;
-    if logged.voters != db.membership.voters() || logged.learners != db.membership.learners() {
+
+    let db = crate::repair::read_db_state(context, dir)?;
+    let mark = read_newest_mark(context, dir)?;
+    let entries = mainstay_wal::read(&*context.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
+    let conf_state = RaftConfiguration::read(context, dir, &db, &mark, &entries)?.conf_state;
+
+    if conf_state.voters != db.membership.voters()
+        || conf_state.learners != db.membership.learners()
+    {
         return Err(Failure::error(
             "cannot upgrade storage: etcd 3.5 left outdated membership data; start this \
              member once with Mainstay, which corrects it",
@@ -142,46 +164,56 @@ fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), F
     Ok(())
 }
 
-fn may_go_down(current: Version, target: Version, needed: Option<Version>) -> Result<(), Failure> {
-    match needed {
-        Some(needed) if target < current && target < needed => Err(Failure::error(format!(
-            "cannot downgrade storage, WAL contains newer entries, as the target version \
-             ({target}) is lower than the version ({needed}) detected from WAL logs"
-        ))),
+fn check_downgrade(
+    current_version: Version,
+    target: Version,
+    required_version: Option<Version>,
+) -> Result<(), Failure> {
+    match required_version {
+        Some(required_version) if target < current_version && target < required_version => {
+            Err(Failure::error(format!(
+                "cannot downgrade storage, WAL contains newer entries, as the target version \
+             ({target}) is lower than the version ({required_version}) detected from WAL logs"
+            )))
+        }
         _ => Ok(()),
     }
 }
 
-/// Returns the oldest etcd version that understands the entries behind the newest snapshot; `None`
-/// if 3.5, the oldest target, does.
-fn version_of_log(run: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, Failure> {
-    let mark = newest_mark(run, dir)
-        .map_err(|e| to_failure(format!("failed to get the lastest snapshot: {}", e.message)))?;
-    let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark)
-        .map_err(|e| to_failure(format!("failed to read wal: {e}")))?;
-    let mut newest = None;
+/// Returns the oldest etcd version that can read the entries after the newest snapshot, or `None`
+/// if even 3.5, the oldest supported target, can read them.
+fn min_version_for_log(context: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, Failure> {
+    let mark = read_newest_mark(context, dir).map_err(|error| {
+        to_failure(format!("failed to get the lastest snapshot: {}", error.message))
+    })?;
+    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark)
+        .map_err(|error| to_failure(format!("failed to read wal: {error}")))?;
+
+    let mut required_version = None;
     for entry in replay.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-        // Data that is not an InternalRaftRequest is a request of 3.5's v2 store, which 3.5 reads.
+        // Anything other than an `InternalRaftRequest` is a v2 request, which 3.5 can read.
         let Ok(request) = etcdserverpb::InternalRaftRequest::decode(entry.data.clone()) else {
             continue;
         };
-        // Only this request is unknown to 3.5.
-        if let Some(test) = request.downgrade_version_test {
-            let declared = test.ver.parse::<Version>().unwrap_or(V3_6);
-            newest = newest.max(Some(declared.max(V3_6)));
+        // This is the only request type that etcd 3.5 does not know.
+        if let Some(version_test) = request.downgrade_version_test {
+            let declared_version = version_test.ver.parse::<Version>().unwrap_or(V3_6);
+            required_version = required_version.max(Some(declared_version.max(V3_6)));
         }
     }
-    Ok(newest)
+    Ok(required_version)
 }
 
-fn write_version(run: &mut Context<'_>, dir: &DataDir, target: Version) -> Result<(), Failure> {
-    run.start_progress("checking every page of the database", &dir.db, 1);
-    let mut bolt = open_member_db_for_changes(run, &dir.db)?;
+fn write_version(context: &mut Context<'_>, dir: &DataDir, target: Version) -> Result<(), Failure> {
+    context.start_progress("checking every page of the database", &dir.db, 1);
+    let mut bolt = open_member_db_for_changes(context, &dir.db)?;
+
     let mut batch = WriteBatch::new();
     let key = Bytes::from_static(meta::STORAGE_VERSION);
-    match target < V3_6 {
-        true => batch.delete(Bucket::Meta.name(), key),
-        false => batch.put(Bucket::Meta.name(), key, Bytes::from(target.to_string())),
+    if target < V3_6 {
+        batch.delete(Bucket::Meta.name(), key);
+    } else {
+        batch.put(Bucket::Meta.name(), key, Bytes::from(target.to_string()));
     }
     bolt.commit(batch).map_err(to_failure)?;
     Ok(())
@@ -191,15 +223,24 @@ fn write_version(run: &mut Context<'_>, dir: &DataDir, target: Version) -> Resul
 mod tests {
     use super::*;
 
+    fn v3(minor: u64) -> Version {
+        Version::major_minor(3, minor)
+    }
+
     #[test]
-    fn steps_go_one_minor_at_a_time() {
-        let line = |minor| Version::major_minor(3, minor);
-        assert_eq!(plan(line(5), line(7)), Ok(vec![line(6), line(7)]));
-        assert_eq!(plan(line(7), line(5)), Ok(vec![line(6), line(5)]));
-        let declared = |from, to| plan(from, to).expect_err("refused").message;
-        let unknown = "cannot create migration plan: version \"3.8.0\" is not supported";
-        assert_eq!(declared(line(5), line(9)), unknown);
-        assert_eq!(declared(line(8), line(5)), unknown);
-        assert!(declared(line(5), Version::major_minor(4, 0)).contains("major"));
+    fn migration_plan_steps_through_each_minor_version() {
+        assert_eq!(plan_migration(v3(5), v3(7)), Ok(vec![v3(6), v3(7)]));
+        assert_eq!(plan_migration(v3(7), v3(5)), Ok(vec![v3(6), v3(5)]));
+    }
+
+    #[test]
+    fn migration_plan_rejects_unsupported_versions() {
+        let plan_error =
+            |from, to| plan_migration(from, to).expect_err("the migration is unsupported").message;
+        let expected = "cannot create migration plan: version \"3.8.0\" is not supported";
+
+        assert_eq!(plan_error(v3(5), v3(9)), expected);
+        assert_eq!(plan_error(v3(8), v3(5)), expected);
+        assert!(plan_error(v3(5), Version::major_minor(4, 0)).contains("major"));
     }
 }

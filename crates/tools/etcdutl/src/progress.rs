@@ -1,7 +1,7 @@
-//! Progress of long work, on a terminal only.
+//! Progress bars for slow operations, shown only on a terminal.
 //!
-//! [`CountingDisk`] counts the bytes that a command reads, and a line shows their share of the
-//! expected total. So the commands need no code for it.
+//! [`CountingDisk`] counts the bytes that a command reads, and the bar compares that count with the
+//! expected total. Commands therefore only need to announce how much they are going to read.
 
 use std::io;
 use std::path::Path;
@@ -11,130 +11,155 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
 
-/// Work that takes less time shows no progress.
+/// Operations that finish within this time show no progress bar.
 pub(crate) const SHOW_DELAY: Duration = Duration::from_millis(500);
 
 /// Opens the terminal for one progress bar.
-pub(crate) type Terminal = Box<dyn Fn() -> ProgressDrawTarget + Send + Sync>;
+pub(crate) type TerminalFactory = Box<dyn Fn() -> ProgressDrawTarget + Send + Sync>;
 
-/// Counter of read bytes, and the progress bar.
-pub(crate) struct Progress {
-    terminal: Terminal,
+/// Counts the bytes read by the current task and draws its progress bar.
+pub(crate) struct ProgressTracker {
+    terminal: TerminalFactory,
     show_delay: Duration,
-    work: Mutex<Work>,
+    task: Mutex<ProgressTask>,
 }
 
-/// The work that a command is doing now.
-struct Work {
-    what: &'static str,
-    read: u64,
+/// The operation that a command is currently performing.
+struct ProgressTask {
+    label: &'static str,
+    bytes_read: u64,
     /// Number of bytes that will be read.
-    total: u64,
-    /// Time of the start, or of the last other output.
+    total_bytes: u64,
+    /// When the task started or other output was last printed.
     silent_since: Instant,
     bar: Option<ProgressBar>,
 }
 
-impl Work {
-    fn new(what: &'static str, total: u64) -> Work {
-        Work { what, read: 0, total, silent_since: Instant::now(), bar: None }
+impl ProgressTask {
+    fn new(label: &'static str, total_bytes: u64) -> ProgressTask {
+        ProgressTask { label, bytes_read: 0, total_bytes, silent_since: Instant::now(), bar: None }
     }
 }
 
-impl Progress {
-    pub(crate) fn new(terminal: Terminal, show_delay: Duration) -> Progress {
-        Progress { terminal, show_delay, work: Mutex::new(Work::new("", 0)) }
+impl ProgressTracker {
+    pub(crate) fn new(terminal: TerminalFactory, show_delay: Duration) -> ProgressTracker {
+        ProgressTracker { terminal, show_delay, task: Mutex::new(ProgressTask::new("", 0)) }
     }
 
-    fn work(&self) -> MutexGuard<'_, Work> {
-        // After a panic the line may be incomplete, which is harmless.
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+    fn task(&self) -> MutexGuard<'_, ProgressTask> {
+        // Ignore poisoning: at worst, the bar was left partly drawn.
+        self.task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts work that reads about `total` bytes.
-    pub(crate) fn begin(&self, what: &'static str, total: u64) {
-        *self.work() = Work::new(what, total);
+    /// Starts a task that will read about `total_bytes` bytes.
+    pub(crate) fn start_task(&self, label: &'static str, total_bytes: u64) {
+        *self.task() = ProgressTask::new(label, total_bytes);
     }
 
-    /// Clears the line before other output.
-    pub(crate) fn end_line(&self) {
-        let mut work = self.work();
-        (work.bar, work.silent_since) = (None, Instant::now());
+    /// Removes the bar so that other output can be printed. It reappears after `show_delay`.
+    pub(crate) fn clear_bar(&self) {
+        let mut task = self.task();
+        task.bar = None;
+        task.silent_since = Instant::now();
     }
 
-    fn count(&self, bytes: usize) {
-        let work = &mut *self.work();
-        work.read = work.read.saturating_add(bytes as u64).min(work.total);
-        if work.total > 0 && work.silent_since.elapsed() >= self.show_delay {
-            let show = || mainstay_cli::progress::bytes(work.what, work.total, (self.terminal)());
-            work.bar.get_or_insert_with(show).set_position(work.read);
+    fn record_read(&self, bytes: usize) {
+        let task = &mut *self.task();
+        task.bytes_read = task.bytes_read.saturating_add(bytes as u64).min(task.total_bytes);
+        if task.total_bytes > 0 && task.silent_since.elapsed() >= self.show_delay {
+            let create_bar =
+                || mainstay_cli::progress::bytes(task.label, task.total_bytes, (self.terminal)());
+            task.bar.get_or_insert_with(create_bar).set_position(task.bytes_read);
         }
     }
 }
 
-/// Disk that counts the bytes read from it.
-pub(crate) struct CountingDisk(pub(crate) Arc<dyn Disk>, pub(crate) Arc<Progress>);
+/// A disk wrapper that reports every read to the progress bar.
+pub(crate) struct CountingDisk {
+    pub(crate) inner: Arc<dyn Disk>,
+    pub(crate) progress: Arc<ProgressTracker>,
+}
 
-struct CountingFile(Box<dyn File>, Arc<Progress>);
+struct CountingFile {
+    inner: Box<dyn File>,
+    progress: Arc<ProgressTracker>,
+}
 
 impl Disk for CountingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
-        Ok(Box::new(CountingFile(self.0.open(path, mode)?, Arc::clone(&self.1))))
+        let inner = self.inner.open(path, mode)?;
+        Ok(Box::new(CountingFile { inner, progress: Arc::clone(&self.progress) }))
     }
+
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.create_dir_all(path)
+        self.inner.create_dir_all(path)
     }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
+        self.inner.rename(from, to)
     }
+
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_file(path)
+        self.inner.remove_file(path)
     }
+
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_dir_all(path)
+        self.inner.remove_dir_all(path)
     }
+
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.0.list(path)
+        self.inner.list(path)
     }
+
     fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
-        self.0.metadata(path)
+        self.inner.metadata(path)
     }
+
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.sync_dir(path)
+        self.inner.sync_dir(path)
     }
+
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats> {
-        self.0.fs_stats(path)
+        self.inner.fs_stats(path)
     }
 }
 
 impl File for CountingFile {
-    fn start_writeback(&self, at: u64, len: u64) {
-        self.0.start_writeback(at, len);
+    fn start_writeback(&self, offset: u64, len: u64) {
+        self.inner.start_writeback(offset, len);
     }
+
     fn len(&self) -> io::Result<u64> {
-        self.0.len()
+        self.inner.len()
     }
-    fn read_at(&self, at: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.0.read_at(at, buf)?;
-        self.1.count(read);
-        Ok(read)
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let bytes_read = self.inner.read_at(offset, buf)?;
+        self.progress.record_read(bytes_read);
+        Ok(bytes_read)
     }
-    fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        self.0.write_at(at, buf)
+
+    fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.inner.write_at(offset, buf)
     }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.inner.set_len(len)
     }
+
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.0.allocate(len)
+        self.inner.allocate(len)
     }
+
     fn sync(&self) -> io::Result<()> {
-        self.0.sync()
+        self.inner.sync()
     }
+
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
-        self.0.try_lock(kind)
+        self.inner.try_lock(kind)
     }
-    fn drop_cache(&self, at: u64, len: u64) {
-        self.0.drop_cache(at, len);
+
+    fn drop_cache(&self, offset: u64, len: u64) {
+        self.inner.drop_cache(offset, len);
     }
 }

@@ -1,5 +1,5 @@
-//! Formatter of protobuf messages as text, driven by their descriptors. The output is that of
-//! etcd's dump tools from 3.4 to 3.6, the compact text form.
+//! Formats protobuf messages as text, using their descriptors. The output is the compact text
+//! format that upstream's dump tools print in versions 3.4 to 3.6.
 
 use std::fmt::Write as _;
 
@@ -8,110 +8,137 @@ use mainstay_proto::reflect::{Kind, MessageDescriptor};
 use mainstay_proto::{descriptors, etcdserverpb as pb};
 use mainstay_types::limits::TXN_DEPTH_MAX;
 
-/// Maximum nesting. Each level of a transaction takes two messages.
+/// Maximum message nesting depth. Each level of a nested transaction uses two messages.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 8;
 
-/// Value of a field, as encoded.
+/// The value of a field in the protobuf wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
-    Number(u64),
+pub(crate) enum WireValue<'a> {
+    Varint(u64),
     Fixed64(u64),
     Fixed32(u32),
     Bytes(&'a [u8]),
 }
 
 /// Splits a message into its fields. Returns `None` if it is invalid.
-pub(crate) fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
-    let mut found = Vec::new();
+pub(crate) fn parse_fields(mut bytes: &[u8]) -> Option<Vec<(u64, WireValue<'_>)>> {
+    let mut fields = Vec::new();
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = read_varint(&mut bytes)?;
         let number = tag >> 3;
-        let kind = tag & 7;
+        let wire_type = tag & 7;
         if number == 0 {
             return None;
         }
-        let value = match kind {
-            0 => Value::Number(varint(&mut bytes)?),
-            1 => Value::Fixed64(u64::from_le_bytes(take(&mut bytes, 8)?.try_into().ok()?)),
-            2 => {
-                let len = usize::try_from(varint(&mut bytes)?).ok()?;
-                Value::Bytes(take(&mut bytes, len)?)
+
+        let value = match wire_type {
+            0 => WireValue::Varint(read_varint(&mut bytes)?),
+            1 => {
+                WireValue::Fixed64(u64::from_le_bytes(read_bytes(&mut bytes, 8)?.try_into().ok()?))
             }
-            5 => Value::Fixed32(u32::from_le_bytes(take(&mut bytes, 4)?.try_into().ok()?)),
+            2 => {
+                let len = usize::try_from(read_varint(&mut bytes)?).ok()?;
+                WireValue::Bytes(read_bytes(&mut bytes, len)?)
+            }
+            5 => {
+                WireValue::Fixed32(u32::from_le_bytes(read_bytes(&mut bytes, 4)?.try_into().ok()?))
+            }
             // Groups are deprecated, and etcd does not use them.
             _ => return None,
         };
-        found.push((number, value));
+        fields.push((number, value));
     }
-    Some(found)
+    Some(fields)
 }
 
-fn take<'a>(bytes: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(len)?;
+fn read_bytes<'a>(bytes: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+    let (prefix, rest) = bytes.split_at_checked(len)?;
     *bytes = rest;
-    Some(taken)
+    Some(prefix)
 }
 
 /// Reads a varint of up to ten bytes.
-pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
-        let (first, rest) = bytes.split_first()?;
+        let (byte, rest) = bytes.split_first()?;
         *bytes = rest;
-        number |= u64::from(first & 0x7f) << shift;
-        if first & 0x80 == 0 {
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
             return Some(number);
         }
     }
     None
 }
 
-/// Formats a message, with a space after each field. Unknown fields follow the others, by number.
+/// Formats a message, with a space after each field. Unknown fields come last, named by number.
 /// Returns `None` if the bytes are not a message of this type.
-pub(crate) fn text<M: Name>(bytes: &[u8]) -> Option<String> {
+pub(crate) fn format_message<M: Name>(bytes: &[u8]) -> Option<String> {
     let mut out = String::new();
-    write(&descriptors::of::<M>(), bytes, &mut out, 0)?;
+    write_message(&descriptors::of::<M>(), bytes, &mut out, 0)?;
     Some(out)
 }
 
-/// Returns the numbers of the present fields; `None` if the bytes are not a message of this type.
-pub(crate) fn has<M: Name>(bytes: &[u8]) -> Option<Vec<u64>> {
-    text::<M>(bytes)?;
-    Some(fields(bytes)?.into_iter().map(|(number, _)| number).collect())
+/// Returns the numbers of the fields that are set, or `None` if the bytes are not a valid `M`.
+pub(crate) fn field_numbers<M: Name>(bytes: &[u8]) -> Option<Vec<u64>> {
+    format_message::<M>(bytes)?;
+    Some(parse_fields(bytes)?.into_iter().map(|(number, _)| number).collect())
 }
 
-/// Returns number, name and type of each field, in the order of their declaration.
-fn known_fields(message: &MessageDescriptor) -> Vec<(u64, &str, Kind)> {
-    let declared = message.descriptor_proto().field.iter().filter_map(|field| {
+/// A field that is declared in the schema of a message.
+struct KnownField<'a> {
+    number: u64,
+    name: &'a str,
+    kind: Kind,
+}
+
+/// Returns the fields of a message type in declaration order.
+fn known_fields(message: &MessageDescriptor) -> Vec<KnownField<'_>> {
+    let declared_fields = message.descriptor_proto().field.iter().filter_map(|field| {
         let number = field.number().cast_unsigned();
-        Some((number.into(), field.name(), message.get_field(number)?.kind()))
+        Some(KnownField {
+            number: number.into(),
+            name: field.name(),
+            kind: message.get_field(number)?.kind(),
+        })
     });
-    // Old logs have this field, which etcd 3.7 only reserves.
-    let v2 = (message.name() == pb::InternalRaftRequest::NAME)
-        .then(|| (2, "v2", Kind::Message(descriptors::of::<pb::Request>())));
-    declared.chain(v2).collect()
+
+    // Old logs contain the `v2` field, which is only a reserved number in etcd 3.7.
+    let v2_field = (message.name() == pb::InternalRaftRequest::NAME).then(|| KnownField {
+        number: 2,
+        name: "v2",
+        kind: Kind::Message(descriptors::of::<pb::Request>()),
+    });
+    declared_fields.chain(v2_field).collect()
 }
 
-fn write(message: &MessageDescriptor, bytes: &[u8], out: &mut String, depth: usize) -> Option<()> {
+fn write_message(
+    message: &MessageDescriptor,
+    bytes: &[u8],
+    out: &mut String,
+    depth: usize,
+) -> Option<()> {
     if depth > DEPTH_MAX {
         return None;
     }
-    let found = fields(bytes)?;
-    let known = known_fields(message);
-    for (wanted, name, kind) in &known {
-        for (_, value) in found.iter().filter(|(number, _)| number == wanted) {
-            write_field(name, kind, *value, out, depth)?;
+
+    let wire_fields = parse_fields(bytes)?;
+    let schema = known_fields(message);
+    for field in &schema {
+        for (_, value) in wire_fields.iter().filter(|(number, _)| *number == field.number) {
+            write_field(field.name, &field.kind, *value, out, depth)?;
         }
     }
-    for (number, value) in &found {
-        if known.iter().any(|(known, ..)| known == number) {
+
+    for (number, value) in &wire_fields {
+        if schema.iter().any(|field| field.number == *number) {
             continue;
         }
         // Writing to a String cannot fail.
         let _ = match value {
-            Value::Number(n) | Value::Fixed64(n) => write!(out, "{number}:{n} "),
-            Value::Fixed32(n) => write!(out, "{number}:{n} "),
-            Value::Bytes(bytes) => write!(out, "{number}:{} ", escaped(bytes)),
+            WireValue::Varint(n) | WireValue::Fixed64(n) => write!(out, "{number}:{n} "),
+            WireValue::Fixed32(n) => write!(out, "{number}:{n} "),
+            WireValue::Bytes(bytes) => write!(out, "{number}:{} ", quote_bytes(bytes)),
         };
     }
     Some(())
@@ -120,35 +147,35 @@ fn write(message: &MessageDescriptor, bytes: &[u8], out: &mut String, depth: usi
 fn write_field(
     name: &str,
     kind: &Kind,
-    value: Value<'_>,
+    value: WireValue<'_>,
     out: &mut String,
     depth: usize,
 ) -> Option<()> {
     // Writing to a String cannot fail.
     let _ = match (kind, value) {
-        (Kind::Int32 | Kind::Int64, Value::Number(n)) => write!(out, "{name}:{} ", n as i64),
-        (Kind::Uint32 | Kind::Uint64, Value::Number(n)) => write!(out, "{name}:{n} "),
-        (Kind::Bool, Value::Number(n)) => write!(out, "{name}:{} ", n != 0),
-        (Kind::Enum(names), Value::Number(n)) => {
+        (Kind::Int32 | Kind::Int64, WireValue::Varint(n)) => write!(out, "{name}:{} ", n as i64),
+        (Kind::Uint32 | Kind::Uint64, WireValue::Varint(n)) => write!(out, "{name}:{n} "),
+        (Kind::Bool, WireValue::Varint(n)) => write!(out, "{name}:{} ", n != 0),
+        (Kind::Enum(names), WireValue::Varint(n)) => {
             match i32::try_from(n as i64).ok().and_then(|number| names.get_value(number)) {
                 Some(value) => write!(out, "{name}:{} ", value.name()),
                 None => write!(out, "{name}:{} ", n as i64),
             }
         }
         // Repeated numbers may be packed.
-        (Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64, Value::Bytes(mut packed)) => {
+        (Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64, WireValue::Bytes(mut packed)) => {
             while !packed.is_empty() {
-                let n = varint(&mut packed)?;
-                let _ = write!(out, "{name}:{n} ");
+                let element = read_varint(&mut packed)?;
+                let _ = write!(out, "{name}:{element} ");
             }
             Ok(())
         }
-        (Kind::String | Kind::Bytes, Value::Bytes(bytes)) => {
-            write!(out, "{name}:{} ", escaped(bytes))
+        (Kind::String | Kind::Bytes, WireValue::Bytes(bytes)) => {
+            write!(out, "{name}:{} ", quote_bytes(bytes))
         }
-        (Kind::Message(inner), Value::Bytes(bytes)) => {
+        (Kind::Message(inner), WireValue::Bytes(bytes)) => {
             let _ = write!(out, "{name}:<");
-            write(inner, bytes, out, depth + 1)?;
+            write_message(inner, bytes, out, depth + 1)?;
             out.push_str("> ");
             Ok(())
         }
@@ -157,8 +184,8 @@ fn write_field(
     Some(())
 }
 
-/// Quotes bytes like protobuf's text form. Bytes other than printable ASCII are octal.
-pub(crate) fn escaped(bytes: &[u8]) -> String {
+/// Quotes bytes as in the protobuf text format, with octal escapes for unprintable bytes.
+pub(crate) fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
     for byte in bytes {

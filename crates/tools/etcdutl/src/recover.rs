@@ -1,14 +1,14 @@
-//! Command `recover`: restores a cluster that has lost its majority. The command finds the best log
-//! among the survivors, reports possible losses, and makes a new cluster of one member from this
-//! log.
+//! The `recover` command, which restores a cluster that has lost its quorum. It picks the most
+//! up-to-date log among the surviving members, reports what may have been lost, and creates a
+//! single-member cluster from that log.
 //!
-//! Raft would elect the member with the highest last term, and among those the longest log. So this
-//! log has all committed entries of older terms, and the most entries of its own term. Entries that
-//! only other survivors have were never committed.
+//! The log is chosen as in a Raft election: by the highest last term, then by length. It therefore
+//! has all committed entries of older terms, and more entries of its last term than any other
+//! survivor. Entries that only other survivors have were never committed.
 //!
-//! All entries of the log are kept, also those not known to be committed, because a lost member may
-//! have committed them. (etcd's `--force-new-cluster` drops such entries.) Committed changes that
-//! remove all other members are appended.
+//! All entries are kept, even those not known to be committed, because a lost member may have
+//! committed them. (Upstream's `--force-new-cluster` drops such entries.) Finally, committed
+//! configuration changes that remove all other members are appended.
 
 mod build;
 mod report;
@@ -21,176 +21,210 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::SnapshotMark;
 
-use crate::configuration::Configuration;
+use crate::configuration::RaftConfiguration;
 use crate::data_dir::{
-    DataDir, is_db_behind, lock_db, lock_wal, newest_mark, open_member_db, to_failure,
+    DataDir, is_db_older_than_log, lock_db, lock_wal, open_member_db, read_newest_mark, to_failure,
 };
-use crate::repair::describe;
+use crate::repair::read_db_state;
 use crate::{Context, Failure, hashkv};
 
-/// State of a survivor, read from its directory.
+/// The state of a surviving member, read from its data directory.
 struct Survivor {
     root: PathBuf,
     member: MemberId,
-    /// Name of the member; empty if its db lacks it.
+    /// The member's name, or an empty string if the database does not record it.
     name: String,
     cluster: ClusterId,
-    state: HardState,
+    hard_state: HardState,
     mark: SnapshotMark,
     entries: Vec<Entry>,
-    configuration: Configuration,
-    applied: u64,
+    configuration: RaftConfiguration,
+    applied_index: u64,
     revision: i64,
     /// Whether the member has lost the end of its log, and may not have caught up since.
     may_lack_entries: bool,
 }
 
 impl Survivor {
-    /// Returns term and index of the last entry.
-    fn last(&self) -> (u64, u64) {
-        let last = self.entries.last().map(|entry| (entry.term.0, entry.index.0));
-        last.unwrap_or((self.mark.term.0, self.mark.index.0))
+    fn last_term(&self) -> u64 {
+        self.entries.last().map_or(self.mark.term, |entry| entry.term).0
     }
 
-    fn committed(&self) -> u64 {
-        self.state.commit.0.max(self.applied)
+    fn last_index(&self) -> u64 {
+        self.entries.last().map_or(self.mark.index, |entry| entry.index).0
     }
 
-    /// Returns whether the log has a change of the membership, or a snapshot that may hide one. The
-    /// changes of term 1 found the cluster.
+    fn commit_index(&self) -> u64 {
+        self.hard_state.commit.0.max(self.applied_index)
+    }
+
+    /// Returns whether the log has a membership change, or a snapshot that may hide one.
+    /// Changes in term 1 do not count, because they bootstrap the cluster.
     fn may_have_changed_voters(&self) -> bool {
         let is_change = |entry: &Entry| entry.kind != EntryKind::Normal && entry.term.0 > 1;
         self.mark.index.0 > 0 || self.entries.iter().any(is_change)
     }
 
-    /// Returns voters and learners after the entries up to index `last` are applied.
-    fn members(&self, last: u64) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
-        self.configuration.after(&self.entries, last)
+    /// Returns the voters and the learners after applying the entries up to `last_index`.
+    fn members_at(
+        &self,
+        last_index: u64,
+    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
+        self.configuration.members_after(&self.entries, last_index)
     }
 }
 
-/// Compares the directories and, with `--apply`, makes a new one.
-pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> {
-    if line.args.is_empty() {
+/// Compares the survivors' data directories and, with `--apply`, creates the new one.
+pub(crate) fn run(args: &Recover, context: &mut Context<'_>) -> Result<(), Failure> {
+    if args.args.is_empty() {
         return Err(Failure::bad_args(
             "recover requires the data directories of the surviving members",
         ));
     }
-    run.refuse_protobuf()?;
-    let to = line.to.as_os_str();
-    if line.apply && to.is_empty() {
+    context.reject_protobuf_format()?;
+    let target_dir = args.to.as_os_str();
+    if args.apply && target_dir.is_empty() {
         return Err(Failure::bad_args("--apply requires --to, the directory to create"));
     }
+
     let mut locks = Vec::new();
     let mut survivors = Vec::new();
-    for root in &line.args {
+    for root in &args.args {
         let dir = DataDir::new(Path::new(root));
-        locks.extend(lock_db(run, &dir.db)?);
-        locks.extend(lock_wal(run, &dir.wal)?);
-        survivors.push(read(run, Path::new(root), &dir)?);
+        locks.extend(lock_db(context, &dir.db)?);
+        locks.extend(lock_wal(context, &dir.wal)?);
+        survivors.push(read_survivor(context, Path::new(root), &dir)?);
     }
-    check(&survivors)?;
-    report::survivors(run, &survivors);
-    let best = survivors.iter().max_by_key(|survivor| survivor.last());
-    let best = best.ok_or_else(|| Failure::bad_args("no directory"))?;
-    let (voters, learners) = best.members(u64::MAX)?;
-    if !voters.contains(&best.member) {
+    check_distinct_members(&survivors)?;
+    report::print_survivors(context, &survivors);
+
+    let best_survivor = survivors
+        .iter()
+        .max_by_key(|survivor| (survivor.last_term(), survivor.last_index()))
+        .ok_or_else(|| Failure::bad_args("no directory"))?;
+    let (voters, learners) = best_survivor.members_at(u64::MAX)?;
+    if !voters.contains(&best_survivor.member) {
         return Err(to_failure(format!(
             "{}: the longest log belongs to member {}, which is not a voting member; omit \
              this directory",
-            best.root.display(),
-            best.member
+            best_survivor.root.display(),
+            best_survivor.member
         )));
     }
-    // The others may have replaced a change that is not committed.
-    let (committed_voters, _) = best.members(best.committed())?;
-    let mut conclusions = report::Conclusions::of(best, &survivors, [&voters, &committed_voters]);
-    conclusions.print(run);
-    let made = match line.apply {
-        false => Err(Failure::error(
-            "nothing was changed (pass --to DIR --apply to create the new cluster)",
-        )),
-        true => {
-            let others: Vec<MemberId> =
-                voters.union(&learners).copied().filter(|id| *id != best.member).collect();
-            let newest = survivors.iter().map(|s| s.state.term.0.max(s.last().0)).max();
-            build::cluster_of_one(run, best, &others, newest.unwrap_or(0) + 1, Path::new(to))
-        }
+
+    // The lost members may have overwritten an uncommitted change, so consider both voter sets.
+    let (committed_voters, _) = best_survivor.members_at(best_survivor.commit_index())?;
+    let mut findings =
+        report::RecoveryReport::new(best_survivor, &survivors, [&voters, &committed_voters]);
+    findings.print(context);
+
+    let result = if args.apply {
+        let other_members: Vec<MemberId> =
+            voters.union(&learners).copied().filter(|id| *id != best_survivor.member).collect();
+        let max_term = survivors
+            .iter()
+            .map(|survivor| survivor.hard_state.term.0.max(survivor.last_term()))
+            .max()
+            .unwrap_or(0);
+        build::create_single_member_cluster(
+            context,
+            best_survivor,
+            &other_members,
+            max_term + 1,
+            Path::new(target_dir),
+        )
+    } else {
+        Err(Failure::error("nothing was changed (pass --to DIR --apply to create the new cluster)"))
     };
-    if made.is_ok() {
-        conclusions.new_dir = Some(to.display().to_string());
+
+    if result.is_ok() {
+        findings.new_dir = Some(target_dir.display().to_string());
     }
-    conclusions.print_next_steps(run, &survivors);
-    made
+    findings.print_next_steps(context, &survivors);
+    result
 }
 
-fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, Failure> {
-    let damaged = |why: String| {
+fn read_survivor(
+    context: &mut Context<'_>,
+    root: &Path,
+    dir: &DataDir,
+) -> Result<Survivor, Failure> {
+    let damage_error = |reason: String| {
         to_failure(format!(
-            "{why}; run etcdutl repair --data-dir {} to see what can be done",
+            "{reason}; run etcdutl repair --data-dir {} to see what can be done",
             root.display()
         ))
     };
-    run.start_progress("reading the log of a surviving member", &dir.wal, 2);
-    let mark = newest_mark(run, dir).map_err(|failure| damaged(failure.message))?;
-    let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark);
-    let replay = replay.map_err(|error| damaged(error.to_string()))?;
-    run.start_progress("checking the database of a surviving member", &dir.db, 4);
-    let reader = open_member_db(run, &dir.db)?;
+
+    context.start_progress("reading the log of a surviving member", &dir.wal, 2);
+    let mark = read_newest_mark(context, dir).map_err(|failure| damage_error(failure.message))?;
+    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark)
+        .map_err(|error| damage_error(error.to_string()))?;
+
+    context.start_progress("checking the database of a surviving member", &dir.db, 4);
+    let reader = open_member_db(context, &dir.db)?;
     if let Some(problem) = reader.check().map_err(to_failure)?.first() {
         let page = problem.page;
-        let what = &problem.what;
-        return Err(damaged(format!("{}: page {page}: {what}", dir.db.display())));
+        let description = &problem.what;
+        return Err(damage_error(format!("{}: page {page}: {description}", dir.db.display())));
     }
-    let db = describe(run, dir)?;
+
+    let db = read_db_state(context, dir)?;
     if db.contradicts(&replay.entries, replay.hard_state.commit) {
-        return Err(damaged(format!("{}: the end of the log is missing", root.display())));
+        return Err(damage_error(format!("{}: the end of the log is missing", root.display())));
     }
-    if is_db_behind(run, dir, db.applied.0, &mark) {
-        return Err(damaged(format!("{}: the database is older than its log", root.display())));
+    if is_db_older_than_log(context, dir, db.applied_index, &mark) {
+        return Err(damage_error(format!(
+            "{}: the database is older than its log",
+            root.display()
+        )));
     }
-    let hash = hashkv::of(&reader, 0)?;
+
+    let hash = hashkv::compute_hash(&reader, 0)?;
     let member = replay.metadata.member;
-    let named = db.membership.member(member).map(|member| member.name.clone());
+    let name = db.membership.member(member).map(|member| member.name.clone());
     let survivor = Survivor {
         root: root.to_owned(),
         member,
-        name: named.unwrap_or_default(),
+        name: name.unwrap_or_default(),
         cluster: replay.metadata.cluster,
-        state: replay.hard_state,
-        configuration: Configuration::read(run, dir, &db, &mark, &replay.entries)?,
+        hard_state: replay.hard_state,
+        configuration: RaftConfiguration::read(context, dir, &db, &mark, &replay.entries)?,
         entries: replay.entries,
-        applied: db.applied.0,
+        applied_index: db.applied_index,
         revision: hash.revision,
-        may_lack_entries: !matches!(run.disk.metadata(&dir.lost_log_marker()), Ok(None)),
+        may_lack_entries: !matches!(context.disk.metadata(&dir.lost_log_marker()), Ok(None)),
         mark,
     };
-    let last = survivor.last().1;
-    if survivor.applied > last {
-        return Err(damaged(format!(
-            "{}: the database has applied index {}, but the log ends at {last}",
+
+    let last_index = survivor.last_index();
+    if survivor.applied_index > last_index {
+        return Err(damage_error(format!(
+            "{}: the database has applied index {}, but the log ends at {last_index}",
             root.display(),
-            survivor.applied
+            survivor.applied_index
         )));
     }
     Ok(survivor)
 }
 
 /// Checks that the directories belong to different members of one cluster.
-fn check(survivors: &[Survivor]) -> Result<(), Failure> {
-    let mut seen: Vec<&Survivor> = Vec::new();
-    for survivor in survivors {
-        for before in &seen {
-            let a = before.root.display();
-            let b = survivor.root.display();
-            if before.cluster != survivor.cluster {
-                return Err(to_failure(format!("{a} and {b} belong to different clusters")));
+fn check_distinct_members(survivors: &[Survivor]) -> Result<(), Failure> {
+    for (position, survivor) in survivors.iter().enumerate() {
+        for other in &survivors[..position] {
+            let first_dir = other.root.display();
+            let second_dir = survivor.root.display();
+            if other.cluster != survivor.cluster {
+                return Err(to_failure(format!(
+                    "{first_dir} and {second_dir} belong to different clusters"
+                )));
             }
-            if before.member == survivor.member {
-                return Err(to_failure(format!("{a} and {b} belong to the same member")));
+            if other.member == survivor.member {
+                return Err(to_failure(format!(
+                    "{first_dir} and {second_dir} belong to the same member"
+                )));
             }
         }
-        seen.push(survivor);
     }
     Ok(())
 }

@@ -1,17 +1,17 @@
-//! Command `repair`: reports the damage in a data directory and what a repair would lose. With
-//! `--apply`, it repairs the directory, so that a member can start on it.
+//! The `repair` command, which reports the damage in a data directory and what a repair would lose.
+//! With `--apply`, it repairs the directory so that a member can start from it.
 //!
 //! Nothing is changed without `--apply`. With it, the damaged originals are kept in a separate
-//! directory. Each new file is written beside the old one and then renamed. No member starts on the
-//! directory before the last rename.
+//! directory. Each new file is written next to the old one and then renamed. No member can start
+//! from the directory until the last rename is complete.
 //!
-//! - A **torn tail** of the log is cut off, as a normal start does.
-//! - A **damaged log**, or one that does not start at or before the db's applied index, is replaced
-//!   by one that starts there. It keeps the entries that continue the db without a gap.
-//! - A **damaged `.snap`** is renamed. An older one replaces it if the log reaches back to its
-//!   index. Otherwise one is made from the db.
-//! - A **damaged or missing db** is replaced by an earlier state if the log continues from there.
-//!   Otherwise a new file gets the rows of all intact pages.
+//! - A **torn tail** of the log is truncated, as it is during a normal startup.
+//! - A **damaged log**, or one that starts after the database's applied index, is replaced by one
+//!   that starts at that index. It keeps the entries that follow the index without a gap.
+//! - A **damaged `.snap` file** is renamed. An older one is used if the log reaches back to its
+//!   index. Otherwise a new one is generated from the database.
+//! - A **damaged or missing database** is replaced by an earlier state if the log continues from
+//!   that state. Otherwise the rows of all intact pages are copied to a new file.
 
 mod db;
 mod execute;
@@ -26,37 +26,51 @@ use mainstay_types::Version;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
 
-use crate::data_dir::{DataDir, is_db_behind, lock_db, lock_wal, no_arguments, to_failure};
+use crate::data_dir::{
+    DataDir, is_db_older_than_log, lock_db, lock_wal, reject_arguments, to_failure,
+};
 use crate::{Context, Failure};
-use replay::EarlierState;
-use wal::Restart;
+use replay::EarlierDbState;
+use wal::LogRestart;
 
-pub(crate) use db::{Db, describe};
-pub(crate) use execute::copy;
+pub(crate) use db::{DbState, read_db_state};
+pub(crate) use execute::copy_file;
 
 /// First storage version whose members start without the `.snap` file of the newest snapshot.
-const NO_SNAP_FILES: Version = Version::major_minor(3, 7);
+const SNAP_FILES_OPTIONAL_SINCE: Version = Version::major_minor(3, 7);
 
 /// Advice for a directory without a usable database.
 const BACKUP_ADVICE: &str = "Keep this directory. If other members accept writes without this one, \
     remove it from the cluster and add it again. Otherwise recover from their directories (etcdutl \
     recover), or restore a backup into a new directory (etcdutl snapshot restore)";
 
-/// Damage of the directory, and the steps of the repair.
+/// One instance of damage in a data directory.
+struct Damage {
+    path: PathBuf,
+    /// The byte offset in the file, if known.
+    offset: Option<u64>,
+    description: String,
+}
+
+/// The damage found in a data directory, and the steps that would repair it.
 #[derive(Default)]
-struct Plan {
-    /// File, offset if known, and description of each damage.
-    damaged: Vec<(PathBuf, Option<u64>, String)>,
-    lost: Vec<String>,
+struct RepairPlan {
+    damage: Vec<Damage>,
+    /// Descriptions of the data that the repair would lose.
+    losses: Vec<String>,
     warnings: Vec<String>,
-    /// Reasons why no repair is possible, with alternatives.
-    refused: Vec<String>,
-    steps: Vec<Step>,
-    /// Directory of the damaged originals, once the repair has begun.
+    /// The reasons why a repair is impossible, each with advice on what to do instead.
+    refusals: Vec<String>,
+    steps: Vec<RepairStep>,
+    /// Where the damaged originals are kept. Set once the repair has started.
     originals_dir: Option<PathBuf>,
 }
 
-impl Plan {
+impl RepairPlan {
+    fn add_damage(&mut self, path: PathBuf, offset: Option<u64>, description: String) {
+        self.damage.push(Damage { path, offset, description });
+    }
+
     /// Adds a warning, unless the plan already has it.
     fn warn(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
@@ -65,40 +79,40 @@ impl Plan {
     }
 
     fn is_undamaged(&self) -> bool {
-        self.damaged.is_empty() && self.refused.is_empty()
+        self.damage.is_empty() && self.refusals.is_empty()
     }
 }
 
-/// Step of a repair.
-enum Step {
-    /// Cut a segment off at this offset.
-    CutTail { segment: PathBuf, offset: u64 },
-    /// Rename a `.snap` file.
+/// One change that a repair makes to the data directory.
+enum RepairStep {
+    /// Truncate a WAL segment at `offset`.
+    TruncateSegment { segment: PathBuf, offset: u64 },
+    /// Add the suffix `.broken` to a damaged `.snap` file.
     RenameSnap(SnapName),
-    /// Write a new db from the valid pages.
+    /// Write a new database from the valid pages.
     RebuildDb,
-    /// Replace the db with an earlier state.
-    RollBackDb(EarlierState),
-    /// Write a new log that starts at the db's applied index.
-    RestartLog(Box<Restart>),
+    /// Replace the database with an earlier state.
+    RollBackDb(EarlierDbState),
+    /// Write a new log that starts at the database's applied index.
+    RestartLog(Box<LogRestart>),
 }
 
-impl Step {
+impl RepairStep {
     fn describe(&self) -> String {
         match self {
-            Step::CutTail { segment, offset } => {
+            RepairStep::TruncateSegment { segment, offset } => {
                 format!("truncate {} at offset {offset}", segment.display())
             }
-            Step::RenameSnap(name) => format!("rename {name} to {name}.broken"),
-            Step::RebuildDb => "rebuild the database from its intact pages".to_owned(),
-            Step::RollBackDb(EarlierState::PreviousCommit(_)) => {
+            RepairStep::RenameSnap(name) => format!("rename {name} to {name}.broken"),
+            RepairStep::RebuildDb => "rebuild the database from its intact pages".to_owned(),
+            RepairStep::RollBackDb(EarlierDbState::PreviousCommit(_)) => {
                 "return the database to its previous commit; the member replays the log from there"
                     .to_owned()
             }
-            Step::RollBackDb(EarlierState::Empty) => {
+            RepairStep::RollBackDb(EarlierDbState::Empty) => {
                 "create an empty database; the member replays the whole log".to_owned()
             }
-            Step::RestartLog(restart) => format!(
+            RepairStep::RestartLog(restart) => format!(
                 "start a new log after index {}, which the database has applied, with {} entries",
                 restart.log.mark.index,
                 restart.log.entries.len()
@@ -108,63 +122,65 @@ impl Step {
 }
 
 /// Checks a data directory and, with `--apply`, repairs it.
-pub(crate) fn run(line: &etcdutl::Repair, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments("repair", &line.directories.surplus)?;
-    run.refuse_protobuf()?;
-    let dir = DataDir::at(&line.directories.data_dir, &line.directories.wal_dir);
-    let apply = line.apply;
-    let disk = run.disk.clone();
-    let is_there = |path: &PathBuf| disk.metadata(path).map(|found| found.is_some());
-    if !is_there(&dir.snap).map_err(to_failure)? && !is_there(&dir.wal).map_err(to_failure)? {
-        let root = line.directories.data_dir.display();
+pub(crate) fn run(args: &etcdutl::Repair, context: &mut Context<'_>) -> Result<(), Failure> {
+    reject_arguments("repair", &args.directories.surplus)?;
+    context.reject_protobuf_format()?;
+    let dir = DataDir::at(&args.directories.data_dir, &args.directories.wal_dir);
+
+    let disk = context.disk.clone();
+    let exists = |path: &PathBuf| disk.metadata(path).map(|metadata| metadata.is_some());
+    if !exists(&dir.snap).map_err(to_failure)? && !exists(&dir.wal).map_err(to_failure)? {
+        let root = args.directories.data_dir.display();
         return Err(Failure::error(format!(
             "{root}: not a data directory (no member/snap, no log)"
         )));
     }
-    let _db = match is_there(&dir.db).map_err(to_failure)? {
-        true => Some(lock_db(run, &dir.db)?),
-        false => None,
+
+    let _db_lock =
+        if exists(&dir.db).map_err(to_failure)? { Some(lock_db(context, &dir.db)?) } else { None };
+    let wal_locks = if exists(&dir.wal).map_err(to_failure)? {
+        lock_wal(context, &dir.wal)?
+    } else {
+        Vec::new()
     };
-    let wals = match is_there(&dir.wal).map_err(to_failure)? {
-        true => lock_wal(run, &dir.wal)?,
-        false => Vec::new(),
-    };
-    let mut plan = Plan::default();
-    examine(run, &dir, wals.is_empty(), &mut plan)?;
-    report::print_plan(run, &plan, apply);
-    let done = check_and_execute(run, &dir, &mut plan, apply);
-    report::print_result(run, &plan, &done);
-    done
+
+    let mut plan = RepairPlan::default();
+    build_plan(context, &dir, wal_locks.is_empty(), &mut plan)?;
+    report::print_plan(context, &plan, args.apply);
+    let result = check_and_execute(context, &dir, &mut plan, args.apply);
+    report::print_result(context, &plan, &result);
+    result
 }
 
 fn check_and_execute(
-    run: &mut Context<'_>,
+    context: &mut Context<'_>,
     dir: &DataDir,
-    plan: &mut Plan,
-    apply: bool,
+    plan: &mut RepairPlan,
+    should_apply: bool,
 ) -> Result<(), Failure> {
     if plan.is_undamaged() {
         return Ok(());
     }
-    if !plan.refused.is_empty() {
+    if !plan.refusals.is_empty() {
         return Err(Failure::error("this directory cannot be repaired; nothing was changed"));
     }
-    if !apply {
+    if !should_apply {
         return Err(Failure::error(
             "damage was found; nothing was changed (pass --apply to repair it)",
         ));
     }
-    execute::apply(run, dir, plan)
+
+    execute::apply_plan(context, dir, plan)
 }
 
-fn examine(
-    run: &mut Context<'_>,
+fn build_plan(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    no_log: bool,
-    plan: &mut Plan,
+    is_log_missing: bool,
+    plan: &mut RepairPlan,
 ) -> Result<(), Failure> {
-    if no_log {
-        plan.refused.push(format!(
+    if is_log_missing {
+        plan.refusals.push(format!(
             "{}: there is no log, so the ID and the vote of this member are unknown. Pass \
              --wal-dir if the log is elsewhere. {}",
             dir.wal.display(),
@@ -172,17 +188,19 @@ fn examine(
         ));
         return Ok(());
     }
-    let db = choose_db(run, dir, plan)?;
-    let broken = snaps(run, dir, plan)?;
-    log(run, dir, db.as_ref(), &broken, plan)?;
-    if let Some(db) = db.filter(|db| db.voters() > 1)
-        && !plan.lost.is_empty()
+
+    let db = choose_db(context, dir, plan)?;
+    let damaged_snaps = check_snap_files(context, dir, plan)?;
+    check_log(context, dir, db.as_ref(), &damaged_snaps, plan)?;
+
+    if let Some(db) = db.filter(|db| db.voter_count() > 1)
+        && !plan.losses.is_empty()
     {
         plan.warnings.push(format!(
             "this is one of {} voting members: the cluster may depend on the data that is \
              lost here. If the others accept writes without this member, remove it and \
              add it again instead (etcdctl member remove, member add)",
-            db.voters()
+            db.voter_count()
         ));
     }
     Ok(())
@@ -199,126 +217,148 @@ fn restore_advice(dir: &DataDir) -> String {
     )
 }
 
-/// Checks the database, and returns the state that it will have after the repair, if any. Must be
-/// the first to add to `plan`.
-fn choose_db(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Result<Option<Db>, Failure> {
-    let salvaged = db::examine(run, dir, plan)?.filter(|_| plan.refused.is_empty());
-    if salvaged.is_some() && plan.lost.is_empty() {
-        return Ok(salvaged);
+/// Checks the database, and returns the state that it will have after the repair, if any. This must
+/// run before the other checks, because it may reset `plan`.
+fn choose_db(
+    context: &mut Context<'_>,
+    dir: &DataDir,
+    plan: &mut RepairPlan,
+) -> Result<Option<DbState>, Failure> {
+    let salvaged_db = db::check_db(context, dir, plan)?.filter(|_| plan.refusals.is_empty());
+    if salvaged_db.is_some() && plan.losses.is_empty() {
+        return Ok(salvaged_db);
     }
-    let Some(earlier) = replay::find_earlier_state(run, dir, salvaged.as_ref())? else {
-        return Ok(salvaged);
+    let Some(candidate) = replay::find_earlier_state(context, dir, salvaged_db.as_ref())? else {
+        return Ok(salvaged_db);
     };
 
-    *plan = Plan { damaged: std::mem::take(&mut plan.damaged), ..Plan::default() };
-    plan.steps.push(Step::RollBackDb(earlier.state));
-    if !earlier.is_verified {
+    // Rolling back replaces the salvage plan, including its losses and warnings.
+    *plan = RepairPlan { damage: std::mem::take(&mut plan.damage), ..RepairPlan::default() };
+    plan.steps.push(RepairStep::RollBackDb(candidate.state));
+    if !candidate.is_verified {
         plan.warn(
             "the previous commit is consistent, but there are no page checksums to prove that it \
              is unchanged: check the most recent data afterwards"
                 .to_owned(),
         );
     }
-    Ok(Some(earlier.db))
+    Ok(Some(candidate.db))
 }
 
 /// Checks all `.snap` files, and returns the damaged ones.
-fn snaps(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Result<Vec<SnapName>, Failure> {
-    let mut broken = Vec::new();
-    for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)? {
-        match snap::load(&*run.disk, &dir.snap, name) {
+fn check_snap_files(
+    context: &mut Context<'_>,
+    dir: &DataDir,
+    plan: &mut RepairPlan,
+) -> Result<Vec<SnapName>, Failure> {
+    let mut damaged_snaps = Vec::new();
+    for name in snap::list(&*context.disk, &dir.snap).map_err(to_failure)? {
+        match snap::load(&*context.disk, &dir.snap, name) {
             Ok(_) => {}
             Err(WalError::Corrupt { file, offset, expected, found }) => {
-                let what = format!("expected {expected}, found {found}");
-                plan.damaged.push((file, Some(offset), what));
-                plan.steps.push(Step::RenameSnap(name));
-                broken.push(name);
+                let description = format!("expected {expected}, found {found}");
+                plan.add_damage(file, Some(offset), description);
+                plan.steps.push(RepairStep::RenameSnap(name));
+                damaged_snaps.push(name);
             }
             Err(error) => return Err(to_failure(error)),
         }
     }
-    Ok(broken)
+    Ok(damaged_snaps)
 }
 
-/// Checks the log, alone and together with the remaining snapshots.
-fn log(
-    run: &mut Context<'_>,
+/// Checks that the log is intact and consistent with the database and the undamaged snapshots.
+fn check_log(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    db: Option<&Db>,
-    broken: &[SnapName],
-    plan: &mut Plan,
+    db: Option<&DbState>,
+    damaged_snaps: &[SnapName],
+    plan: &mut RepairPlan,
 ) -> Result<(), Failure> {
-    run.start_progress("reading the log", &dir.wal, 2);
-    let applied = db.map_or(0, |db| db.applied.0);
-    let marks = match valid_snapshots(&*run.disk, &dir.wal) {
+    context.start_progress("reading the log", &dir.wal, 2);
+    let applied_index = db.map_or(0, |db| db.applied_index);
+    let marks = match valid_snapshots(&*context.disk, &dir.wal) {
         Ok(marks) => marks,
-        Err(error) => return restart(run, dir, db, Some(error), plan),
+        Err(error) => return plan_damaged_log_restart(context, dir, db, Some(error), plan),
     };
     if let Some(db) = db
-        && needs_restart(run, dir, db, &marks, plan)?
+        && needs_log_restart(context, dir, db, &marks, plan)?
     {
-        return wal::restart(run, dir, db, plan);
+        return wal::plan_restart(context, dir, db, plan);
     }
+
     // Use the newest valid snapshot record to which the log reaches back, and whose file exists if
     // one is needed.
-    let names = snap::list(&*run.disk, &dir.snap).map_err(to_failure)?;
+    let names = snap::list(&*context.disk, &dir.snap).map_err(to_failure)?;
     let has_file = |index, term| {
-        let name = |name: &&SnapName| (name.index, name.term) == (index, term);
-        names.iter().find(name).is_some_and(|name| !broken.contains(name))
+        names
+            .iter()
+            .find(|name| name.index == index && name.term == term)
+            .is_some_and(|name| !damaged_snaps.contains(name))
     };
-    let needs_file = db.is_none_or(|db| db.storage.is_none_or(|version| version < NO_SNAP_FILES));
-    let is_in_db =
-        |mark: &SnapshotMark| !needs_file && marks.last() == Some(mark) && mark.index.0 <= applied;
-    let starts = |mark: &&SnapshotMark| {
+    let needs_file = db.is_none_or(|db| {
+        db.storage_version.is_none_or(|version| version < SNAP_FILES_OPTIONAL_SINCE)
+    });
+    let is_in_db = |mark: &SnapshotMark| {
+        !needs_file && marks.last() == Some(mark) && mark.index.0 <= applied_index
+    };
+    let is_valid_start = |mark: &&SnapshotMark| {
         mark.index.0 == 0 || has_file(mark.index, mark.term) || is_in_db(mark)
     };
-    let mut newest: Vec<_> = marks.iter().filter(starts).collect();
-    newest.sort_by_key(|mark| std::cmp::Reverse(mark.index));
-    let mut why = None;
-    for mark in newest {
-        match mainstay_wal::read(&*run.disk, &dir.wal, mark) {
+    let mut start_marks: Vec<_> = marks.iter().filter(is_valid_start).collect();
+    start_marks.sort_by_key(|mark| std::cmp::Reverse(mark.index));
+
+    let mut last_error = None;
+    for mark in start_marks {
+        match mainstay_wal::read(&*context.disk, &dir.wal, mark) {
             Ok(replay) => {
-                let last = replay.entries.last().map_or(mark.index, |entry| entry.index);
-                if last.0 < applied
-                    || db
-                        .is_some_and(|db| db.contradicts(&replay.entries, replay.hard_state.commit))
-                {
+                let last_index = replay.entries.last().map_or(mark.index, |entry| entry.index);
+                let contradicts_db =
+                    |db: &DbState| db.contradicts(&replay.entries, replay.hard_state.commit);
+                if last_index.0 < applied_index || db.is_some_and(contradicts_db) {
                     continue;
                 }
-                if let Some(torn) = replay.torn_tail {
-                    let what = format!(
+
+                if let Some(torn_tail) = replay.torn_tail {
+                    let description = format!(
                         "a write of {} bytes that was interrupted by a crash; nothing in it \
                          was acknowledged, unless the disk has dropped synced data",
-                        torn.bytes
+                        torn_tail.bytes
                     );
-                    plan.damaged.push((torn.file.clone(), Some(torn.offset), what));
-                    plan.steps.push(Step::CutTail { segment: torn.file, offset: torn.offset });
+                    plan.add_damage(torn_tail.file.clone(), Some(torn_tail.offset), description);
+                    plan.steps.push(RepairStep::TruncateSegment {
+                        segment: torn_tail.file,
+                        offset: torn_tail.offset,
+                    });
                 }
                 return Ok(());
             }
-            Err(error) => why = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    restart(run, dir, db, why, plan)
+    plan_damaged_log_restart(context, dir, db, last_error, plan)
 }
 
-/// Returns whether a log without damaged records must restart at the db, and adds the reason to the
-/// plan. `marks` are its snapshot records.
-fn needs_restart(
-    run: &Context<'_>,
+/// Returns whether a log without damaged records must still be restarted at the database's applied
+/// index, and adds the reason to the plan. `marks` are the log's snapshot records.
+fn needs_log_restart(
+    context: &Context<'_>,
     dir: &DataDir,
-    db: &Db,
+    db: &DbState,
     marks: &[SnapshotMark],
-    plan: &mut Plan,
+    plan: &mut RepairPlan,
 ) -> Result<bool, Failure> {
-    let applied = db.applied.0;
-    let is_rolled_back = plan.steps.iter().any(|step| matches!(step, Step::RollBackDb(_)));
+    let applied_index = db.applied_index;
+    let is_rolled_back = plan.steps.iter().any(|step| matches!(step, RepairStep::RollBackDb(_)));
 
     // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
-    if let Some(mark) = marks.last().filter(|mark| is_db_behind(run, dir, applied, mark)) {
+    if let Some(mark) =
+        marks.last().filter(|mark| is_db_older_than_log(context, dir, applied_index, mark))
+    {
         if !is_rolled_back {
-            let what = format!("it ends at index {applied}, before the snapshot at {}", mark.index);
-            plan.damaged.push((dir.db.clone(), None, what));
+            let description =
+                format!("it ends at index {applied_index}, before the snapshot at {}", mark.index);
+            plan.add_damage(dir.db.clone(), None, description);
             plan.warn(
                 "this assumes that the database is an earlier state of this cluster. If you copied \
                  it here to restore a backup, use etcdutl snapshot restore instead"
@@ -328,39 +368,43 @@ fn needs_restart(
         return Ok(true);
     }
 
-    // With peers, a leader's snapshot explains the same signs, and the leader detects a real loss.
-    let is_checked = is_rolled_back || db.membership.members().len() == 1;
-    let is_incomplete = is_checked && wal::read_continuation(run, dir, db)?.loss().is_some();
+    // With peers, a log can look incomplete merely because a leader sent a snapshot. The leader
+    // detects a real loss in that case.
+    let needs_loss_check = is_rolled_back || db.membership.members().len() == 1;
+    let is_incomplete =
+        needs_loss_check && wal::read_continuation(context, dir, db)?.loss().is_some();
     if is_incomplete {
-        plan.damaged.push((dir.wal.clone(), None, "the log looks incomplete".to_owned()));
+        plan.add_damage(dir.wal.clone(), None, "the log looks incomplete".to_owned());
     }
     Ok(is_incomplete)
 }
 
-/// Plans a new log that starts from the db, because the old one is damaged.
-fn restart(
-    run: &mut Context<'_>,
+/// Records the damage to the log, and plans a new log that starts at the database's applied index.
+fn plan_damaged_log_restart(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    db: Option<&Db>,
-    why: Option<WalError>,
-    plan: &mut Plan,
+    db: Option<&DbState>,
+    log_error: Option<WalError>,
+    plan: &mut RepairPlan,
 ) -> Result<(), Failure> {
-    match why {
+    match log_error {
         Some(WalError::Corrupt { file, offset, expected, found }) => {
-            plan.damaged.push((file, Some(offset), format!("expected {expected}, found {found}")));
+            plan.add_damage(file, Some(offset), format!("expected {expected}, found {found}"));
         }
         Some(
             error @ (WalError::Locked { .. } | WalError::Disk { .. } | WalError::Newer { .. }),
         ) => {
             return Err(to_failure(error));
         }
-        Some(error) => plan.damaged.push((dir.wal.clone(), None, error.to_string())),
+        Some(error) => plan.add_damage(dir.wal.clone(), None, error.to_string()),
         None => {
-            let what = "no readable snapshot matches the log, or the database is ahead of the log";
-            plan.damaged.push((dir.wal.clone(), None, what.to_owned()));
+            let description =
+                "no readable snapshot matches the log, or the database is ahead of the log";
+            plan.add_damage(dir.wal.clone(), None, description.to_owned());
         }
     }
+
     // The plan already explains why there is no database.
     let Some(db) = db else { return Ok(()) };
-    wal::restart(run, dir, db, plan)
+    wal::plan_restart(context, dir, db, plan)
 }

@@ -1,5 +1,5 @@
-//! Temporary files, which have the plain db. They have no name, so no other user can open them, and
-//! they go away however the program ends.
+//! Temporary files that hold an unencrypted database. They are anonymous, so other users cannot
+//! open them, and they disappear no matter how the process exits.
 
 use std::fs::File;
 use std::io;
@@ -10,51 +10,55 @@ use anyhow::{Context as _, ensure};
 use mainstay_env_os::inherit_owner;
 use rustix::fs::{AtFlags, CWD, linkat};
 
-use crate::data_dir::directory_of;
+use crate::data_dir::parent_dir;
 
-/// A file without a name.
+/// An anonymous temporary file.
 pub(crate) struct ScratchFile {
     pub(crate) file: File,
-    /// Opens the file again, within this process.
+    /// A path under `/proc/self/fd` through which this process can reopen the file.
     pub(crate) path: PathBuf,
 }
 
 impl ScratchFile {
-    /// Creates a file on the disk of `directory`, or else of `TMPDIR`.
+    /// Creates a temporary file in `directory`, which defaults to `TMPDIR`.
     pub(crate) fn new(directory: Option<&Path>) -> anyhow::Result<ScratchFile> {
         let directory = directory.map_or_else(std::env::temp_dir, Path::to_owned);
-        let create = || {
+        let create_file = || {
             let file = tempfile::tempfile_in(&directory)?;
             file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
             io::Result::Ok(file)
         };
-        let why = || format!("cannot create a temporary file in {}", directory.display());
-        let file = create().with_context(why)?;
+
+        let file = create_file().with_context(|| {
+            format!("cannot create a temporary file in {}", directory.display())
+        })?;
         Ok(ScratchFile { path: format!("/proc/self/fd/{}", file.as_raw_fd()).into(), file })
     }
 
-    /// Creates a file that will get a name which nothing has yet.
-    pub(crate) fn for_name(name: &Path) -> anyhow::Result<ScratchFile> {
-        ensure!(!name.exists(), "{} already exists", name.display());
-        ScratchFile::new(Some(directory_of(name)))
+    /// Creates a file that will later be persisted at `destination`, which must not exist yet.
+    pub(crate) fn for_destination(destination: &Path) -> anyhow::Result<ScratchFile> {
+        ensure!(!destination.exists(), "{} already exists", destination.display());
+        ScratchFile::new(Some(parent_dir(destination)))
     }
 
-    /// Syncs the file, and gives it a name that nothing has.
-    pub(crate) fn give_name(self, name: &Path) -> anyhow::Result<()> {
-        let link = || {
+    /// Syncs the file and links it at `destination`, which must not exist yet.
+    pub(crate) fn persist(self, destination: &Path) -> anyhow::Result<()> {
+        let sync_and_link = || {
             inherit_owner(&self.file);
             self.file.sync_all()?;
-            if linkat(CWD, &self.path, CWD, name, AtFlags::SYMLINK_FOLLOW).is_err() {
-                // NFS and others cannot name such a file.
-                let mut copy =
-                    tempfile::Builder::new().suffix(".part").tempfile_in(directory_of(name))?;
+            if linkat(CWD, &self.path, CWD, destination, AtFlags::SYMLINK_FOLLOW).is_err() {
+                // Some file systems, such as NFS, cannot link an anonymous file.
+                let mut copy = tempfile::Builder::new()
+                    .suffix(".part")
+                    .tempfile_in(parent_dir(destination))?;
                 inherit_owner(copy.as_file());
                 io::copy(&mut File::open(&self.path)?, &mut copy)?;
                 copy.as_file().sync_all()?;
-                copy.persist_noclobber(name)?;
+                copy.persist_noclobber(destination)?;
             }
-            mainstay_env_os::sync_directory_if_supported(directory_of(name))
+            mainstay_env_os::sync_directory_if_supported(parent_dir(destination))
         };
-        link().with_context(|| format!("{} cannot be written", name.display()))
+
+        sync_and_link().with_context(|| format!("{} cannot be written", destination.display()))
     }
 }

@@ -1,4 +1,4 @@
-//! Commands `snapshot status` and `snapshot restore`, which etcdctl also offers.
+//! The `snapshot status` and `snapshot restore` commands, which `etcdctl` also offers.
 
 mod next_steps;
 mod peers;
@@ -15,21 +15,22 @@ use mainstay_types::{DataDir, Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
-use crate::data_dir::{check_damage_marker, compare_pages};
-use crate::encryption::Plain;
+use crate::data_dir::{check_damage_marker, to_failure, verify_page_checksums};
+use crate::encryption::PlaintextSnapshot;
 use crate::{Context, Failure};
 
-/// Prints hash, revision, keys and size of a snapshot file.
+/// Prints the hash, revision, key count and size of a snapshot file.
 ///
 /// # Errors
-/// The file cannot be read or is damaged, or the form of output is not supported.
-pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [file] = line.args.as_slice() else {
+/// Fails if the file is unreadable or damaged, or if the output format is not supported.
+pub fn status(args: &SnapshotFile, context: &mut Context<'_>) -> Result<(), Failure> {
+    let [file] = args.args.as_slice() else {
         return Err(Failure::bad_args("snapshot status requires exactly one argument"));
     };
     let path = Path::new(file);
-    // Errors come in etcd's order: file, form, content.
-    match run.disk.metadata(path) {
+
+    // Report errors in the same order as upstream: file, output format, contents.
+    match context.disk.metadata(path) {
         Ok(Some(_)) => {}
         Ok(None) => {
             return Err(Failure::error(format!(
@@ -42,17 +43,21 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
             return Err(Failure::error(error.to_string()));
         }
     }
-    run.refuse_protobuf()?;
-    let plain = Plain::of(path, line.encryption_provider_config.as_deref())?;
-    let path = &*plain.path;
-    run.start_progress("checking every page and counting every key", path, 2);
-    let wrong = |error: BackupError| Failure::error(error.to_string());
-    print_status(&mainstay_snapshot_file::status(&*run.disk, path).map_err(wrong)?, run);
-    run.start_progress("comparing the checksum", path, 1);
-    if mainstay_snapshot_file::checksum_fits(&*run.disk, path).map_err(wrong)? == Some(false) {
-        // etcd does not check the checksum here. The warning tells users of a damaged backup before
-        // they need it.
-        run.print_error(&format!(
+    context.reject_protobuf_format()?;
+
+    let plaintext = PlaintextSnapshot::prepare(path, args.encryption_provider_config.as_deref())?;
+    let path = &*plaintext.path;
+    context.start_progress("checking every page and counting every key", path, 2);
+    let status = mainstay_snapshot_file::status(&*context.disk, path).map_err(to_failure)?;
+    print_status(&status, context);
+
+    context.start_progress("comparing the checksum", path, 1);
+    if mainstay_snapshot_file::checksum_fits(&*context.disk, path).map_err(to_failure)?
+        == Some(false)
+    {
+        // Upstream does not verify the checksum here. The warning lets users find out about a
+        // damaged backup before they need it.
+        context.print_error(&format!(
             "warning: {} is damaged: its contents do not match its checksum, so a restore \
              will reject it",
             file.display()
@@ -61,19 +66,19 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
     Ok(())
 }
 
-fn print_status(status: &SnapshotStatus, run: &mut Context<'_>) {
-    let short = [
+fn print_status(status: &SnapshotStatus, context: &mut Context<'_>) {
+    let cells = [
         format!("{:x}", status.hash),
         status.revision.to_string(),
         status.total_keys.to_string(),
         format_bytes(status.total_size),
         status.version.clone(),
     ];
-    match run.format {
-        OutputFormat::Simple | OutputFormat::Protobuf => run.print_line(&short.join(", ")),
+    match context.format {
+        OutputFormat::Simple | OutputFormat::Protobuf => context.print_line(&cells.join(", ")),
         OutputFormat::Table => {
-            let head = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-            run.print_line(&table(&head, &[short.to_vec()]));
+            let header = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
+            context.print_line(&table(&header, &[cells.to_vec()]));
         }
         OutputFormat::Json => {
             let object = Object::default()
@@ -82,14 +87,14 @@ fn print_status(status: &SnapshotStatus, run: &mut Context<'_>) {
                 .number("totalKey", status.total_keys)
                 .number("totalSize", status.total_size)
                 .text("version", &status.version);
-            run.print_line(&object.end().line());
+            context.print_line(&object.end().line());
         }
         OutputFormat::Fields => {
-            run.print_line(&format!("\"Hash\" : {}", status.hash));
-            run.print_line(&format!("\"Revision\" : {}", status.revision));
-            run.print_line(&format!("\"Keys\" : {}", status.total_keys));
-            run.print_line(&format!("\"Size\" : {}", status.total_size));
-            run.print_line(&format!("\"Version\" : {}", status.version));
+            context.print_line(&format!("\"Hash\" : {}", status.hash));
+            context.print_line(&format!("\"Revision\" : {}", status.revision));
+            context.print_line(&format!("\"Keys\" : {}", status.total_keys));
+            context.print_line(&format!("\"Size\" : {}", status.total_size));
+            context.print_line(&format!("\"Version\" : {}", status.version));
         }
     }
 }
@@ -97,69 +102,75 @@ fn print_status(status: &SnapshotStatus, run: &mut Context<'_>) {
 /// Creates a data directory from a snapshot file.
 ///
 /// # Errors
-/// The flags contradict each other, a directory exists already, or the file is damaged.
-pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Failure> {
-    let asked = RestoreFlags::read(line)?;
-    let initial_members = peers::initial_members(
-        line.name.as_str(),
-        line.initial_advertise_peer_urls.as_str(),
-        line.initial_cluster.as_str(),
-        line.initial_cluster_token.as_str(),
+/// Fails if the flags are inconsistent, a target directory already exists, or the file is damaged.
+pub fn restore(args: &etcdutl::Restore, context: &mut Context<'_>) -> Result<(), Failure> {
+    let flags = RestoreFlags::from_args(args)?;
+    let initial_members = peers::parse_initial_members(
+        args.name.as_str(),
+        args.initial_advertise_peer_urls.as_str(),
+        args.initial_cluster.as_str(),
+        args.initial_cluster_token.as_str(),
     )
-    .map_err(|why| Failure::error(why.to_string()))?;
-    let plain = Plain::of(&asked.file, line.file.encryption_provider_config.as_deref())?;
-    if line.skip_hash_check {
-        // The restored member would take a damaged page as it is, and serve it.
-        check_damage_marker(run, &plain.path)?;
-        compare_pages(run, &plain.path).map_err(|error| {
+    .map_err(to_failure)?;
+
+    let plaintext =
+        PlaintextSnapshot::prepare(&flags.file, args.file.encryption_provider_config.as_deref())?;
+    if args.skip_hash_check {
+        // Without these checks, the restored member would serve data from damaged pages.
+        check_damage_marker(context, &plaintext.path)?;
+        verify_page_checksums(context, &plaintext.path).map_err(|error| {
             Failure::error(format!(
                 "{error}; keep this file, and restore a backup instead, or stop the member and \
                  run `etcdutl repair`"
             ))
         })?;
     }
-    let data_dir: PathBuf = asked.data_dir.components().collect();
-    // The restore compares the two paths as text, to learn whether the log lies in the directory.
-    let wal_dir = match resolved(&asked.wal_dir).strip_prefix(resolved(&data_dir)) {
-        Ok(below) => data_dir.join(below),
-        Err(_) if asked.wal_dir.iter().any(|name| name == "..") => resolved(&asked.wal_dir),
-        Err(_) => asked.wal_dir.components().collect(),
+
+    let data_dir: PathBuf = flags.data_dir.components().collect();
+    // Normalize the WAL path, because the restore compares the paths textually to decide whether
+    // the WAL is inside the data directory.
+    let wal_dir = match resolve_path(&flags.wal_dir).strip_prefix(resolve_path(&data_dir)) {
+        Ok(relative_path) => data_dir.join(relative_path),
+        Err(_) if flags.wal_dir.iter().any(|name| name == "..") => resolve_path(&flags.wal_dir),
+        Err(_) => flags.wal_dir.components().collect(),
     };
-    let wanted = Restore {
-        snapshot: &plain.path,
+
+    let options = Restore {
+        snapshot: &plaintext.path,
         data_dir: &data_dir,
         wal_dir: Some(&wal_dir),
         initial_members: &initial_members,
-        skip_hash_check: line.skip_hash_check,
-        bump_revision: asked.bump_revision,
+        skip_hash_check: args.skip_hash_check,
+        bump_revision: flags.bump_revision,
         revision_min: 0,
         drop_alarms: false,
-        target_version: asked.target,
+        target_version: flags.target,
         wal: WalOptions::default(),
     };
-    let disk = run.disk.clone();
-    let restored = mainstay_snapshot_file::restore(&disk, &wanted, &mut |event| {
-        log(run, event, &initial_members, &asked);
-    });
-    let restored = restored.map_err(|error| Failure::error(error.to_string()))?;
-    run.info("restored snapshot", asked.fields());
-    next_steps::print(run, &asked.data_dir, &restored);
+    let disk = context.disk.clone();
+    let summary = mainstay_snapshot_file::restore(&disk, &options, &mut |event| {
+        log_restore_event(context, event, &initial_members, &flags);
+    })
+    .map_err(to_failure)?;
+
+    context.info("restored snapshot", flags.log_fields());
+    next_steps::print_advice(context, &flags.data_dir, &summary);
     Ok(())
 }
 
-/// Returns an absolute path, without `..`, and without symbolic links in the part that exists.
-fn resolved(path: &Path) -> PathBuf {
+/// Makes `path` absolute, removes `..`, and resolves symbolic links in the part that exists.
+fn resolve_path(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    path.iter().fold(PathBuf::new(), |above, name| {
-        let next = match above.parent() {
-            Some(parent) if name == ".." => parent.to_owned(),
-            _ => above.join(name),
+    path.iter().fold(PathBuf::new(), |prefix, component| {
+        let next_prefix = match prefix.parent() {
+            Some(parent) if component == ".." => parent.to_owned(),
+            _ => prefix.join(component),
         };
-        next.canonicalize().unwrap_or(next)
+        next_prefix.canonicalize().unwrap_or(next_prefix)
     })
 }
 
-/// Values of the flags, checked before the disk is read.
+/// The flags of `snapshot restore`, validated before any file is read.
 struct RestoreFlags {
     file: PathBuf,
     data_dir: PathBuf,
@@ -170,59 +181,61 @@ struct RestoreFlags {
 }
 
 impl RestoreFlags {
-    fn read(line: &etcdutl::Restore) -> Result<RestoreFlags, Failure> {
-        let [file] = line.file.args.as_slice() else {
+    fn from_args(args: &etcdutl::Restore) -> Result<RestoreFlags, Failure> {
+        let [file] = args.file.args.as_slice() else {
             return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
         };
-        let bump_revision = line.bump_revision;
-        if (bump_revision > 0) != line.mark_compacted {
+        let bump_revision = args.bump_revision;
+        if (bump_revision > 0) != args.mark_compacted {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
-        let target = match line.target_version.as_str() {
+
+        let target = match args.target_version.as_str() {
             "" => None,
             text => {
-                let target = target_version(text);
-                Some(target.map_err(|error| Failure::bad_args(error.to_string()))?)
+                Some(target_version(text).map_err(|error| Failure::bad_args(error.to_string()))?)
             }
         };
-        let given = |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
-        let usual = || PathBuf::from(format!("{}.etcd", line.name));
-        let data_dir = given(&line.data_dir).unwrap_or_else(usual);
-        let wal_dir = given(&line.wal_dir).unwrap_or_else(|| DataDir::new(&data_dir).wal);
+
+        let non_empty_path =
+            |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
+        let default_data_dir = || PathBuf::from(format!("{}.etcd", args.name));
+        let data_dir = non_empty_path(&args.data_dir).unwrap_or_else(default_data_dir);
+        let wal_dir = non_empty_path(&args.wal_dir).unwrap_or_else(|| DataDir::new(&data_dir).wal);
         let file = PathBuf::from(file);
-        let memory_map_size = line.initial_memory_map_size;
+        let memory_map_size = args.initial_memory_map_size;
         Ok(RestoreFlags { file, data_dir, wal_dir, bump_revision, target, memory_map_size })
     }
 
-    /// Returns the fields of etcd's log lines.
-    fn fields(&self) -> Object {
-        let path = |path: &Path| path.display().to_string();
+    /// Returns the fields that upstream logs at the start and end of a restore.
+    fn log_fields(&self) -> Object {
+        let format_path = |path: &Path| path.display().to_string();
         Object::default()
-            .text("path", &path(&self.file))
-            .text("wal-dir", &path(&self.wal_dir))
-            .text("data-dir", &path(&self.data_dir))
-            .text("snap-dir", &path(&DataDir::new(&self.data_dir).snap))
+            .text("path", &format_path(&self.file))
+            .text("wal-dir", &format_path(&self.wal_dir))
+            .text("data-dir", &format_path(&self.data_dir))
+            .text("snap-dir", &format_path(&DataDir::new(&self.data_dir).snap))
             .number("initial-memory-map-size", self.memory_map_size)
     }
 }
 
-/// Logs the lines that etcd's restore logs.
-fn log(
-    run: &mut Context<'_>,
+/// Logs the same messages as upstream for each phase of a restore.
+fn log_restore_event(
+    context: &mut Context<'_>,
     event: Event,
     initial_members: &InitialMembers,
-    asked: &RestoreFlags,
+    flags: &RestoreFlags,
 ) {
     match event {
         Event::Begun => {
-            run.info("restoring snapshot", asked.fields());
-            run.start_progress("copying the snapshot", &asked.file, 1);
+            context.info("restoring snapshot", flags.log_fields());
+            context.start_progress("copying the snapshot", &flags.file, 1);
         }
         Event::Rewriting => {
-            run.info("Trimming membership information from the backend...", Object::default());
-            run.start_progress("checking every page and every revision", &asked.file, 3);
+            context.info("Trimming membership information from the backend...", Object::default());
+            context.start_progress("checking every page and every revision", &flags.file, 3);
         }
-        Event::Rewritten(restored) => log_exchanged(run, &restored, asked.bump_revision),
+        Event::Rewritten(summary) => log_rewrite(context, &summary, flags.bump_revision),
         Event::Logged => {
             for member in initial_members.members() {
                 let urls = member.peer_urls.iter().cloned().map(Json::Text).collect();
@@ -232,25 +245,28 @@ fn log(
                     .text("added-peer-id", &member.id.to_string())
                     .with("added-peer-peer-urls", Json::List(urls))
                     .with("added-peer-is-learner", Json::Bool(false));
-                run.info("added member", fields);
+                context.info("added member", fields);
             }
         }
     }
 }
 
-fn log_exchanged(run: &mut Context<'_>, restored: &Restored, bump: u64) {
-    if let Some(to) = restored.bumped {
+fn log_rewrite(context: &mut Context<'_>, summary: &Restored, bump_amount: u64) {
+    if let Some(new_revision) = summary.bumped {
         let fields = Object::default()
-            .number("latest-revision", restored.latest.main)
-            .number("bump-amount", bump)
-            .number("new-latest-revision", to);
-        run.info("bumping latest revision", fields);
-        run.info("marking revision compacted", Object::default().number("revision", to));
+            .number("latest-revision", summary.latest.main)
+            .number("bump-amount", bump_amount)
+            .number("new-latest-revision", new_revision);
+        context.info("bumping latest revision", fields);
+        context
+            .info("marking revision compacted", Object::default().number("revision", new_revision));
     }
-    let mut at = restored.schema_before;
-    while at != restored.schema {
-        at.minor = if at < restored.schema { at.minor + 1 } else { at.minor - 1 };
-        let fields = Object::default().text("new-storage-version", &at.to_string());
-        run.info("updated storage version", fields);
+
+    let mut version = summary.schema_before;
+    while version != summary.schema {
+        version.minor =
+            if version < summary.schema { version.minor + 1 } else { version.minor - 1 };
+        let fields = Object::default().text("new-storage-version", &version.to_string());
+        context.info("updated storage version", fields);
     }
 }

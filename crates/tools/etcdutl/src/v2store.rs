@@ -1,5 +1,5 @@
-//! Command `check v2store`: searches for keys of etcd's v2 API, with which 3.6 and later refuse to
-//! start.
+//! The `check v2store` command, which searches for keys written through the v2 API. etcd 3.6 and
+//! later refuse to start if any exist.
 
 use std::fmt;
 use std::path::Path;
@@ -11,12 +11,12 @@ use mainstay_membership::V2Snapshot;
 use mainstay_types::Index;
 use mainstay_wal::snap;
 
-use crate::data_dir::{DataDir, no_arguments, to_failure};
+use crate::data_dir::{DataDir, reject_arguments, to_failure};
 use crate::{Context, Failure};
 
-const NOTHING: &str = "No custom content found in v2store.";
+const NO_V2_CONTENT_MESSAGE: &str = "No custom content found in v2store.";
 
-/// Where a data directory has v2 keys.
+/// The place in a data directory where v2 keys were found.
 #[derive(Debug)]
 pub enum V2Content {
     /// In the `.snap` file with this name.
@@ -34,28 +34,34 @@ impl fmt::Display for V2Content {
     }
 }
 
-/// Reports whether the newest snapshot, or the log behind it, has v2 keys.
-pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments("check v2store", &line.surplus)?;
-    let dir = DataDir::at(&line.data_dir, &line.wal_dir);
+/// Reports whether the newest snapshot, or the log after it, contains v2 keys.
+pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), Failure> {
+    reject_arguments("check v2store", &args.surplus)?;
+    let dir = DataDir::at(&args.data_dir, &args.wal_dir);
+
     // Report missing files first, as etcd does.
-    run.disk.list(&dir.wal).map_err(|e| crate::data_dir::path_error("open", &dir.wal, &e))?;
-    if mainstay_wal::exists(&*run.disk, &dir.wal).map_err(to_failure)?
-        && let Some(content) = find(&*run.disk, &dir.wal, &dir.snap)?
+    context
+        .disk
+        .list(&dir.wal)
+        .map_err(|error| crate::data_dir::path_error("open", &dir.wal, &error))?;
+    if mainstay_wal::exists(&*context.disk, &dir.wal).map_err(to_failure)?
+        && let Some(content) = find(&*context.disk, &dir.wal, &dir.snap)?
     {
         return Err(Failure::error(format!(
             "detected custom content in v2store ({content}); etcd 3.6 and later will not start \
              with it"
         )));
     }
-    run.print_line(NOTHING);
+
+    context.print_line(NO_V2_CONTENT_MESSAGE);
     Ok(())
 }
 
 /// Searches the newest snapshot and the log after it for v2 keys. The member may be running.
 ///
 /// # Errors
-/// A file is missing, damaged or unreadable.
+/// Fails if a file is missing, damaged or unreadable.
+// RENAME find=find_v2_content
 pub fn find(
     disk: &dyn Disk,
     wal_dir: &Path,
@@ -65,38 +71,39 @@ pub fn find(
     let mut v2_writes: Vec<Index> = Vec::new();
     let marks = mainstay_wal::scan_live(disk, wal_dir, &mut |entry| {
         first_index.get_or_insert(entry.index);
-        // An entry replaces those that were written at or after its index.
+        // An entry overwrites all earlier entries with the same or a higher index.
         v2_writes.truncate(v2_writes.partition_point(|index| *index < entry.index));
         if let Err(StopError { why: EntryFault::V2Request { .. }, .. }) =
             mainstay_apply::entry::decode(entry)
         {
             v2_writes.push(entry.index);
         }
-    });
-    let marks = marks.map_err(to_failure)?;
+    })
+    .map_err(to_failure)?;
 
-    let newest = snap::list(disk, snap_dir)
+    let newest_snap = snap::list(disk, snap_dir)
         .map_err(to_failure)?
         .into_iter()
         .rfind(|name| marks.iter().any(|mark| mark.index == name.index && mark.term == name.term));
-    if let Some(name) = newest {
+    if let Some(name) = newest_snap {
         let snapshot = snap::load(disk, snap_dir, name).map_err(to_failure)?;
         if V2Snapshot::parse(&snapshot.data).map_err(to_failure)?.has_v2_keys {
             return Ok(Some(V2Content::Snapshot(name.to_string())));
         }
     }
 
-    // Without `.snap` files the log may continue only from its newest snapshot record.
-    let starts = [newest.map(|name| name.index), marks.last().map(|mark| mark.index)];
-    let start = starts
+    // Without `.snap` files, the log may reach back only to its newest snapshot record.
+    let start_candidates =
+        [newest_snap.map(|name| name.index), marks.last().map(|mark| mark.index)];
+    let start_index = start_candidates
         .map(Option::unwrap_or_default)
         .into_iter()
-        .find(|start| first_index.is_none_or(|first| first.0.saturating_sub(1) <= start.0));
-    let start = start.ok_or_else(|| {
-        Failure::error(format!(
-            "{}: the entries after the last snapshot are missing",
-            wal_dir.display()
-        ))
-    })?;
-    Ok(v2_writes.into_iter().find(|index| *index > start).map(V2Content::Log))
+        .find(|start| first_index.is_none_or(|first| first.0.saturating_sub(1) <= start.0))
+        .ok_or_else(|| {
+            Failure::error(format!(
+                "{}: the entries after the last snapshot are missing",
+                wal_dir.display()
+            ))
+        })?;
+    Ok(v2_writes.into_iter().find(|index| *index > start_index).map(V2Content::Log))
 }

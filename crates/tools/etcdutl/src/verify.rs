@@ -1,4 +1,4 @@
-//! Command `verify`: checks log, snapshots and db, and that they fit together.
+//! The `verify` command, which checks that log, snapshots and database are intact and consistent.
 
 use mainstay_backend::bolt::Reader;
 use mainstay_backend::{Bucket, meta};
@@ -8,92 +8,99 @@ use mainstay_raft::HardState;
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, snap};
 
-use crate::data_dir::{DataDir, lock_db, newest_mark, no_arguments, open_member_db, to_failure};
+use crate::data_dir::{
+    DataDir, lock_db, open_member_db, read_newest_mark, reject_arguments, to_failure,
+};
 use crate::{Context, Failure};
 
 /// Checks a data directory that no server has open.
-pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments("verify", &line.surplus)?;
-    let dir = DataDir::at(&line.data_dir, &line.wal_dir);
-    let at = || Object::default().text("data-dir", &line.data_dir.to_string_lossy());
-    if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
+pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), Failure> {
+    reject_arguments("verify", &args.surplus)?;
+    let dir = DataDir::at(&args.data_dir, &args.wal_dir);
+    let log_fields = || Object::default().text("data-dir", &args.data_dir.to_string_lossy());
+    if context.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
         return Err(Failure::error(format!(
             "{} does not exist, so nothing was verified: check --data-dir",
             dir.db.display()
         )));
     }
-    let _lock = lock_db(run, &dir.db)?;
-    run.info("verification of persisted state", at());
-    match check(run, &dir) {
+
+    let _lock = lock_db(context, &dir.db)?;
+    context.info("verification of persisted state", log_fields());
+    match check_data_dir(context, &dir) {
         Ok(()) => {
-            run.info("verification of persisted state successful", at());
+            context.info("verification of persisted state successful", log_fields());
             Ok(())
         }
         Err(failure) => {
-            run.error(
+            context.error(
                 "verification of persisted state failed",
-                at().text("error", &failure.message),
+                log_fields().text("error", &failure.message),
             );
             Err(failure)
         }
     }
 }
 
-fn check(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
-    run.start_progress("checking every page of the database", &dir.db, 1);
-    let reader = open_member_db(run, &dir.db)?;
+fn check_data_dir(context: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
+    context.start_progress("checking every page of the database", &dir.db, 1);
+    let reader = open_member_db(context, &dir.db)?;
     let problems = reader.check().map_err(to_failure)?;
-    if let Some(first) = problems.first() {
+    if let Some(first_problem) = problems.first() {
         return Err(Failure::error(format!(
             "{}: {} pages are damaged; the first is page {}: {}",
             dir.db.display(),
             problems.len(),
-            first.page,
-            first.what
+            first_problem.page,
+            first_problem.what
         )));
     }
-    run.start_progress("reading the log", &dir.wal, 2);
-    let mark = newest_mark(run, dir)?;
-    let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?;
-    if let Some(torn) = &replay.torn_tail {
+
+    context.start_progress("reading the log", &dir.wal, 2);
+    let mark = read_newest_mark(context, dir)?;
+    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark).map_err(to_failure)?;
+    if let Some(torn_tail) = &replay.torn_tail {
         let fields = Object::default()
-            .text("path", &torn.file.display().to_string())
-            .number("offset", i128::from(torn.offset));
-        run.warn(
+            .text("path", &torn_tail.file.display().to_string())
+            .number("offset", i128::from(torn_tail.offset));
+        context.warn(
             "the log ends with a write that was interrupted by a crash; it will be truncated at \
          the next start",
             fields,
         );
     }
-    for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)? {
-        snap::load(&*run.disk, &dir.snap, name).map_err(to_failure)?;
+
+    for name in snap::list(&*context.disk, &dir.snap).map_err(to_failure)? {
+        snap::load(&*context.disk, &dir.snap, name).map_err(to_failure)?;
     }
-    let last = replay.entries.last().map_or(mark.index, |entry| entry.index);
-    against_log(run, &reader, &replay.hard_state, &mark, last)
+
+    let last_index = replay.entries.last().map_or(mark.index, |entry| entry.index);
+    check_db_against_log(context, &reader, &replay.hard_state, &mark, last_index)
 }
 
-/// Checks that the db is neither ahead of the log nor behind the log's snapshot.
-fn against_log(
-    run: &mut Context<'_>,
+/// Checks that the database is neither ahead of the log nor older than the newest snapshot.
+fn check_db_against_log(
+    context: &mut Context<'_>,
     reader: &Reader,
-    state: &HardState,
+    hard_state: &HardState,
     mark: &SnapshotMark,
-    last: Index,
+    last_index: Index,
 ) -> Result<(), Failure> {
-    let (index, term) = applied(reader)?;
-    let commit = state.commit.max(mark.index).0;
-    let newest = state.term.0.max(mark.term.0);
-    // A commit index is written only with the next record that needs a sync. So the db may be ahead
-    // of the logged commit index (disk.md 6.2), but not of the last entry.
-    if index > last.0 {
+    let (index, term) = read_applied_position(reader)?;
+    let commit_index = hard_state.commit.max(mark.index).0;
+    let max_term = hard_state.term.0.max(mark.term.0);
+
+    // The commit index is written only with the next record that needs a sync. The database may
+    // therefore be ahead of the logged commit index (disk.md 6.2), but not of the last entry.
+    if index > last_index.0 {
         return Err(Failure::error(format!(
-            "backend.ConsistentIndex ({index}) must be <= the last index of the log ({last}); \
-             WAL.HardState.commit is {commit}"
+            "backend.ConsistentIndex ({index}) must be <= the last index of the log ({last_index}); \
+             WAL.HardState.commit is {commit_index}"
         )));
     }
-    if term > newest {
+    if term > max_term {
         return Err(Failure::error(format!(
-            "backend.Term ({term}) must be <= WAL.HardState.term, ({newest})"
+            "backend.Term ({term}) must be <= WAL.HardState.term, ({max_term})"
         )));
     }
     if Index(index) < mark.index {
@@ -102,20 +109,20 @@ fn against_log(
             mark.index
         )));
     }
+
     let fields = Object::default()
         .number("backend-consistent-index", index)
-        .number("hardstate-commit", commit);
-    run.info("verification: consistentIndex OK", fields);
+        .number("hardstate-commit", commit_index);
+    context.info("verification: consistentIndex OK", fields);
     Ok(())
 }
 
-/// Returns index and term up to which a db has applied the log; 0 if the db lacks them.
-pub(crate) fn applied(reader: &Reader) -> Result<(u64, u64), Failure> {
-    let number = |key: &[u8]| -> Result<u64, Failure> {
+/// Returns the applied index and term of a database. A missing row is read as 0.
+pub(crate) fn read_applied_position(reader: &Reader) -> Result<(u64, u64), Failure> {
+    let read_u64 = |key: &[u8]| -> Result<u64, Failure> {
         let value = reader.get(Bucket::Meta.name(), key).map_err(to_failure)?;
         let Some(value) = value else { return Ok(0) };
-        let bytes = value.as_ref().try_into();
-        let bytes = bytes.map_err(|_| {
+        let bytes = value.as_ref().try_into().map_err(|_| {
             to_failure(format!(
                 "row {} of bucket meta has {} bytes, not 8",
                 key.escape_ascii(),
@@ -124,5 +131,6 @@ pub(crate) fn applied(reader: &Reader) -> Result<(u64, u64), Failure> {
         })?;
         Ok(u64::from_be_bytes(bytes))
     };
-    Ok((number(meta::CONSISTENT_INDEX)?, number(meta::TERM)?))
+
+    Ok((read_u64(meta::CONSISTENT_INDEX)?, read_u64(meta::TERM)?))
 }

@@ -1,4 +1,4 @@
-//! The command `archive changes`, which prints the events of a replay.
+//! The `archive changes` command, which replays an archive and prints the changed keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,93 +9,111 @@ use mainstay_cli::archive::Changes;
 use mainstay_cli::json::{Json, Object};
 use mainstay_mvcc::Event;
 
-use super::past::{Opened, progress, scratch_file, warn};
-use super::print;
+use super::print_result;
+use super::reader::{ArchiveReader, create_scratch_file, replay_progress, warn};
 use super::selection::{Selector, show_key};
 use crate::Context;
 use crate::context::OutputFormat;
 
-const KINDS: [&str; 3] = ["created", "changed", "deleted"];
-const MINUTE: u64 = 60_000;
+const CHANGE_KINDS: [&str; 3] = ["created", "changed", "deleted"];
+const MINUTE_MS: u64 = 60_000;
 
-/// Changes of each kind.
-type Counts = [u64; 3];
+/// The number of changes of each kind, in the order of `CHANGE_KINDS`.
+type ChangeCounts = [u64; 3];
 
-pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let opened = Opened::new(&line.source)?;
-    let scratch = scratch_file(&line.scratch)?;
-    let timeline = timeline(&opened, line)?;
-    let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
-    let end = timeline.last.bound.time;
-    let since = line.since.map(|it| it.0).filter(|since| *since >= first.time);
-    let since = since.map_or(Target::Index(first.index), |since| Target::Time(since.min(end)));
-    // A bar and the lines of changes would overwrite each other.
-    let shown = if line.summary { progress() } else { Arc::new(|_, _| {}) };
-    let mut replay = opened.begin(timeline, since, &scratch.path, &shown)?;
-    replay.run(since, &mut |_, _| {})?;
-    let selector = Selector::new(&line.selection)?;
-    let mut total = Counts::default();
-    let mut by_minute = BTreeMap::<_, Counts>::new();
-    let until =
-        line.until.map(|it| it.0).filter(|until| *until < end).map_or(Target::Latest, Target::Time);
-    replay.run(until, &mut |time, event| {
+pub(super) fn run(args: &Changes, context: &mut Context<'_>) -> anyhow::Result<()> {
+    let reader = ArchiveReader::new(&args.source)?;
+    let scratch = create_scratch_file(&args.scratch)?;
+    let timeline = choose_timeline(&reader, args)?;
+    let first_base = timeline.listing.first_base().with_context(|| timeline.describe())?;
+    let end_ms = timeline.last.bound.time;
+    let since_ms = args.since.map(|time| time.0).filter(|time_ms| *time_ms >= first_base.time);
+    let start_target = since_ms
+        .map_or(Target::Index(first_base.index), |time_ms| Target::Time(time_ms.min(end_ms)));
+
+    // Show progress only for a summary, because the bar would garble the printed changes.
+    let progress = if args.summary { replay_progress() } else { Arc::new(|_, _| {}) };
+    let mut replay = reader.start_replay(timeline, start_target, &scratch.path, &progress)?;
+    replay.run(start_target, &mut |_, _| {})?;
+
+    let selector = Selector::new(&args.selection)?;
+    let mut total_counts = ChangeCounts::default();
+    let mut counts_by_minute = BTreeMap::<_, ChangeCounts>::new();
+    let until_ms = args.until.map(|time| time.0).filter(|time_ms| *time_ms < end_ms);
+    let end_target = until_ms.map_or(Target::Latest, Target::Time);
+    replay.run(end_target, &mut |time_ms, event| {
         if selector.as_ref().is_some_and(|selector| !selector.has(&event.key)) {
             return;
         }
-        let kind = if event.deleted { 2 } else { usize::from(event.prev.is_some()) };
-        total[kind] += 1;
-        if line.summary {
-            by_minute.entry((time - time % MINUTE, directory(&event.key).to_vec())).or_default()
-                [kind] += 1;
+
+        let kind_index = if event.deleted { 2 } else { usize::from(event.prev.is_some()) };
+        total_counts[kind_index] += 1;
+        if args.summary {
+            let minute = time_ms - time_ms % MINUTE_MS;
+            let directory = key_directory(&event.key).to_vec();
+            let counts = counts_by_minute.entry((minute, directory)).or_default();
+            counts[kind_index] += 1;
         } else {
-            print_change(run, time, KINDS[kind], event);
+            print_change(context, time_ms, CHANGE_KINDS[kind_index], event);
         }
     })?;
-    drop((replay, shown));
-    for ((minute, directory), counts) in by_minute {
+    drop(replay);
+    drop(progress);
+
+    for ((minute, directory), counts) in counts_by_minute {
         let time = format_time(minute);
         let [created, changed, deleted] = counts;
-        let json = Object::default().text("time", &time).with("directory", Json::bytes(&directory));
-        let json = KINDS.into_iter().zip(counts).fold(json, |json, (kind, n)| json.number(kind, n));
-        let counts = format!("{created:>7} created {changed:>7} changed {deleted:>7} deleted");
-        print(run, json, &format!("{time} {counts}  {}", show_key(&directory)));
+        let mut json =
+            Object::default().text("time", &time).with("directory", Json::bytes(&directory));
+        for (kind, count) in CHANGE_KINDS.into_iter().zip(counts) {
+            json = json.number(kind, count);
+        }
+        let summary = format!("{created:>7} created {changed:>7} changed {deleted:>7} deleted");
+        print_result(context, json, &format!("{time} {summary}  {}", show_key(&directory)));
     }
-    if run.format != OutputFormat::Json {
-        let [created, changed, deleted] = total;
-        run.print_error(&format!("{created} created, {changed} changed, {deleted} deleted"));
+
+    if context.format != OutputFormat::Json {
+        let [created, changed, deleted] = total_counts;
+        context.print_error(&format!("{created} created, {changed} changed, {deleted} deleted"));
     }
     Ok(())
 }
 
-/// Returns the newest timeline that has a part of the time span.
-fn timeline<'a>(opened: &'a Opened, line: &Changes) -> anyhow::Result<&'a Timeline> {
-    let is_within = |timeline: &&Timeline| {
-        let first = timeline.listing.first_base().map(|base| base.time);
-        line.since.is_none_or(|since| since.0 <= timeline.last.bound.time)
-            && line.until.is_none_or(|until| first <= Some(until.0))
+/// Returns the newest timeline that overlaps the period from `--since` to `--until`.
+fn choose_timeline<'a>(reader: &'a ArchiveReader, args: &Changes) -> anyhow::Result<&'a Timeline> {
+    let overlaps_period = |timeline: &&Timeline| {
+        let start_ms = timeline.listing.first_base().map(|base| base.time);
+        args.since.is_none_or(|since| since.0 <= timeline.last.bound.time)
+            && args.until.is_none_or(|until| start_ms <= Some(until.0))
     };
-    let within: Vec<Timeline> = opened.timelines.iter().filter(is_within).cloned().collect();
-    if line.source.timeline.is_some() || within.is_empty() {
-        return opened.newest();
+    let candidates: Vec<Timeline> =
+        reader.timelines.iter().filter(overlaps_period).cloned().collect();
+    if args.source.timeline.is_some() || candidates.is_empty() {
+        return reader.selected_timeline();
     }
-    let chosen = choose(&within, Target::Latest, None)?.listing.number;
-    for other in within.iter().filter(|it| it.listing.number != chosen) {
+
+    let chosen_number = choose(&candidates, Target::Latest, None)?.listing.number;
+    for other in candidates.iter().filter(|timeline| timeline.listing.number != chosen_number) {
         warn(format_args!("{}; pass --timeline to list its changes", other.describe()));
     }
-    let chosen = opened.timelines.iter().find(|it| it.listing.number == chosen);
-    chosen.context("the archive has no such timeline")
+    reader
+        .timelines
+        .iter()
+        .find(|timeline| timeline.listing.number == chosen_number)
+        .context("the archive has no such timeline")
 }
 
-fn print_change(run: &mut Context<'_>, time: u64, kind: &str, event: &Event) {
-    let time = format_time(time);
+fn print_change(context: &mut Context<'_>, time_ms: u64, kind: &str, event: &Event) {
+    let time = format_time(time_ms);
     let revision = event.revision.main;
     let json =
         Object::default().text("time", &time).number("revision", revision).text("kind", kind);
     let text = format!("{time}  {revision:>8}  {kind}  {}", show_key(&event.key));
-    print(run, json.with("key", Json::bytes(&event.key)), &text);
+    print_result(context, json.with("key", Json::bytes(&event.key)), &text);
 }
 
-/// Returns a key up to its last slash.
-fn directory(key: &[u8]) -> &[u8] {
-    &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)]
+/// Returns the prefix of `key` up to and including its last slash.
+fn key_directory(key: &[u8]) -> &[u8] {
+    let last_slash = key.iter().rposition(|byte| *byte == b'/');
+    &key[..last_slash.map_or(0, |index| index + 1)]
 }

@@ -9,96 +9,122 @@ use mainstay_cli::quote::quote;
 use mainstay_proto::etcdserverpb as pb;
 use regex::bytes::RegexSet;
 
-/// The directory of a resource below `/registry/`. It has two parts for a group with a dot, and for
-/// `services/specs` and `services/endpoints`.
-const RESOURCE: &str = r"(?:[^/]*\.[^/]*/[^/]+|services/[^/]+|[^/.]+)";
+/// Matches the directory of a Kubernetes resource under `/registry/`. It has two components if the
+/// API group contains a dot, and for `services/specs` and `services/endpoints`.
+const RESOURCE_DIR_REGEX: &str = r"(?:[^/]*\.[^/]*/[^/]+|services/[^/]+|[^/.]+)";
 
-/// A set of keys.
+/// Selects keys by exact match, by prefix or by wildcard pattern.
 #[derive(Clone, Debug, Default)]
+// RENAME Selector=KeySelector
 pub struct Selector {
     keys: Vec<Vec<u8>>,
     prefixes: Vec<Vec<u8>>,
     patterns: RegexSet,
-    /// The text of each pattern before its first star.
-    heads: Vec<Vec<u8>>,
+    /// The literal part of each pattern before its first `*`.
+    pattern_prefixes: Vec<Vec<u8>>,
 }
 
 impl Selector {
-    /// Returns `None` if no flag is given.
+    /// Builds a selector from the command-line flags. Returns `None` if none of them is set.
     ///
     /// # Errors
-    /// The namespace is no name, or a pattern is too long.
+    /// Fails if the namespace is not a valid name or a pattern is too long.
     pub fn new(selection: &Selection) -> anyhow::Result<Option<Selector>> {
-        let bytes =
-            |all: &[std::ffi::OsString]| all.iter().map(|it| it.as_bytes().to_vec()).collect();
-        let (prefixes, mut patterns): (Vec<_>, Vec<_>) =
-            (bytes(&selection.prefix), bytes(&selection.patterns));
+        let to_bytes = |values: &[std::ffi::OsString]| -> Vec<Vec<u8>> {
+            values.iter().map(|value| value.as_bytes().to_vec()).collect()
+        };
+        let prefixes = to_bytes(&selection.prefix);
+        let mut patterns = to_bytes(&selection.patterns);
+
         if let Some(name) = &selection.namespace {
-            let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            ensure!(is_name && !name.is_empty(), "--namespace requires the name of one namespace");
-            let both = [format!("/registry/*/{name}/*"), format!("/registry/namespaces/{name}")];
-            patterns.extend(both.map(String::into_bytes));
+            let has_valid_chars =
+                name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+            ensure!(
+                has_valid_chars && !name.is_empty(),
+                "--namespace requires the name of one namespace"
+            );
+            let namespace_patterns =
+                [format!("/registry/*/{name}/*"), format!("/registry/namespaces/{name}")];
+            patterns.extend(namespace_patterns.map(String::into_bytes));
         }
-        let head =
-            |pattern: &Vec<u8>| pattern.iter().copied().take_while(|it| *it != b'*').collect();
-        let heads: Vec<_> = patterns.iter().map(head).collect();
-        let patterns = RegexSet::new(patterns.iter().map(|pattern| expression(pattern)))?;
-        let is_given = !heads.is_empty() || !prefixes.is_empty();
-        Ok(is_given.then_some(Selector { keys: Vec::new(), prefixes, patterns, heads }))
+
+        let literal_prefix =
+            |pattern: &Vec<u8>| pattern.iter().copied().take_while(|byte| *byte != b'*').collect();
+        let pattern_prefixes: Vec<_> = patterns.iter().map(literal_prefix).collect();
+        let patterns = RegexSet::new(patterns.iter().map(|pattern| pattern_to_regex(pattern)))?;
+        let has_selection = !pattern_prefixes.is_empty() || !prefixes.is_empty();
+        Ok(has_selection.then_some(Selector {
+            keys: Vec::new(),
+            prefixes,
+            patterns,
+            pattern_prefixes,
+        }))
     }
 
-    /// Selects one key, or all with this prefix.
+    /// Selects exactly `key` or, if `is_prefix` is set, all keys that start with it.
+    // RENAME of_key=from_key
     pub fn of_key(key: &[u8], is_prefix: bool) -> Selector {
-        match is_prefix {
-            true => Selector { prefixes: vec![key.to_vec()], ..Selector::default() },
-            false => Selector { keys: vec![key.to_vec()], ..Selector::default() },
+        if is_prefix {
+            Selector { prefixes: vec![key.to_vec()], ..Selector::default() }
+        } else {
+            Selector { keys: vec![key.to_vec()], ..Selector::default() }
         }
     }
 
     /// Returns whether a key is selected.
+    // RENAME has=matches
     pub fn has(&self, key: &[u8]) -> bool {
-        self.keys.iter().any(|it| it == key)
+        self.keys.iter().any(|exact_key| exact_key == key)
             || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
             || self.patterns.is_match(key)
     }
 
-    /// Returns ascending ranges that do not overlap, and have all selected keys.
+    /// Returns sorted, non-overlapping ranges that cover all selected keys, and possibly others.
     pub fn ranges(&self) -> Vec<pb::RangeRequest> {
-        let all = self.keys.iter().chain(&self.prefixes).chain(&self.heads);
-        let mut prefixes: Vec<&[u8]> = all.map(Vec::as_slice).collect();
+        let mut prefixes: Vec<&[u8]> = self
+            .keys
+            .iter()
+            .chain(&self.prefixes)
+            .chain(&self.pattern_prefixes)
+            .map(Vec::as_slice)
+            .collect();
         prefixes.sort_unstable();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
-        let range = |prefix: &[u8]| {
-            // A zero byte stands for the first key, and for the end of all keys.
+
+        let prefix_to_range = |prefix: &[u8]| {
+            // A single zero byte means "unbounded", both as the key and as the range end.
             let end = match prefix.iter().rposition(|byte| *byte < 0xff) {
-                Some(at) => [&prefix[..at], &[prefix[at] + 1]].concat(),
+                Some(index) => [&prefix[..index], &[prefix[index] + 1]].concat(),
                 None => vec![0],
             };
             let key = Bytes::copy_from_slice(if prefix.is_empty() { &[0] } else { prefix });
             pb::RangeRequest { key, range_end: end.into(), ..Default::default() }
         };
-        prefixes.into_iter().map(range).collect()
+        prefixes.into_iter().map(prefix_to_range).collect()
     }
 }
 
-/// Returns the regular expression of a pattern.
-fn expression(pattern: &[u8]) -> String {
-    let (mut text, mut rest) = match pattern.strip_prefix(b"/registry/*/") {
-        Some(rest) => (format!("/registry/{RESOURCE}/"), rest),
+/// Converts a wildcard pattern to a regular expression. `**` matches slashes, but `*` does not.
+fn pattern_to_regex(pattern: &[u8]) -> String {
+    let (mut regex, mut rest) = match pattern.strip_prefix(b"/registry/*/") {
+        Some(rest) => (format!("/registry/{RESOURCE_DIR_REGEX}/"), rest),
         None => (String::new(), pattern),
     };
+
     loop {
-        let (part, after) = match rest {
-            [] => return format!("(?s-u)^{text}$"),
-            [b'*', b'*', after @ ..] => (".*".to_owned(), after),
-            [b'*', after @ ..] => ("[^/]*".to_owned(), after),
-            [byte, after @ ..] => (format!("\\x{byte:02x}"), after),
+        let (fragment, tail) = match rest {
+            [] => return format!("(?s-u)^{regex}$"),
+            [b'*', b'*', tail @ ..] => (".*".to_owned(), tail),
+            [b'*', tail @ ..] => ("[^/]*".to_owned(), tail),
+            [byte, tail @ ..] => (format!("\\x{byte:02x}"), tail),
         };
-        (text, rest) = (text + &part, after);
+        regex.push_str(&fragment);
+        rest = tail;
     }
 }
 
-/// Returns a key for a terminal: as it is, or quoted if it has other bytes than visible ASCII.
+/// Formats a key for a terminal, quoting it if it contains anything but visible ASCII.
+// RENAME show_key=format_key
 pub fn show_key(key: &[u8]) -> String {
     let is_plain = key.iter().all(u8::is_ascii_graphic) && !key.starts_with(b"\"");
     if is_plain { String::from_utf8_lossy(key).into_owned() } else { quote(key) }
@@ -108,30 +134,44 @@ pub fn show_key(key: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn selects(selection: &Selection, wanted: &[&str], unwanted: &[&str]) -> Selector {
+    fn assert_selects(
+        selection: &Selection,
+        matching_keys: &[&str],
+        other_keys: &[&str],
+    ) -> Selector {
         let selector = Selector::new(selection).unwrap().unwrap();
-        wanted.iter().for_each(|key| assert!(selector.has(key.as_bytes()), "{key}"));
-        unwanted.iter().for_each(|key| assert!(!selector.has(key.as_bytes()), "{key}"));
+        for key in matching_keys {
+            assert!(selector.has(key.as_bytes()), "{key}");
+        }
+        for key in other_keys {
+            assert!(!selector.has(key.as_bytes()), "{key}");
+        }
         selector
     }
 
     #[test]
-    fn one_star_ends_at_a_slash_and_ranges_do_not_overlap() {
+    fn selector_single_star_stops_at_slash_and_ranges_do_not_overlap() {
         let patterns = ["/r/*/shop/*", "/r/deep/**", "aa*aa"].map(Into::into).to_vec();
-        let selector = selects(
+        let selector = assert_selects(
             &Selection { prefix: vec!["z*".into()], patterns, namespace: None },
             &["/r/a/shop/x", "/r/deep/a/b\n", "aaaa", "z*1"],
             &["/r/shop/x", "/r/a/b/shop/x", "/r/a/shop/x/y", "aaa", "z1"],
         );
-        let ends: Vec<_> = selector.ranges().into_iter().map(|range| range.range_end).collect();
-        assert_eq!(ends, ["/r0", "ab", "z+"]);
+
+        let range_ends: Vec<_> =
+            selector.ranges().into_iter().map(|range| range.range_end).collect();
+        assert_eq!(range_ends, ["/r0", "ab", "z+"]);
+    }
+
+    #[test]
+    fn format_key_escapes_control_characters() {
         assert_eq!(show_key(b"a\x1b[2J"), r#""a\x1b[2J""#);
     }
 
     #[test]
-    fn a_namespace_with_the_name_of_a_resource_has_only_its_own_objects() {
+    fn namespace_selector_ignores_resource_with_same_name() {
         let namespace = Some("flows".to_owned());
-        selects(
+        assert_selects(
             &Selection { prefix: Vec::new(), patterns: Vec::new(), namespace },
             &[
                 "/registry/namespaces/flows",

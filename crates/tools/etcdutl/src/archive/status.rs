@@ -1,4 +1,4 @@
-//! The command `archive status`.
+//! The `archive status` command, which lists the timelines and checks the health of the backup.
 
 use std::time::Duration;
 
@@ -13,110 +13,140 @@ use mainstay_env::Clock as _;
 use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
-use super::past::{Opened, progress, warn};
+use super::reader::{ArchiveReader, replay_progress, warn};
 use crate::Context;
 use crate::context::OutputFormat;
 
-const HEAD: [&str; 8] =
+const TABLE_HEADER: [&str; 8] =
     ["TIMELINE", "CLUSTER", "BEGAN", "FROM", "RESTORABLE TO", "REVISIONS", "BASES", "VERIFIED"];
 
-/// Lists the timelines, and fails unless the newest one, or that of `--timeline`, is a healthy backup.
-pub(super) fn run(source: &Source, run: &mut Context<'_>) -> anyhow::Result<()> {
-    // Taken first, so that a slow download does not count as lag.
-    let now = run.clock.wall().as_millis() as u64;
-    let opened = Opened::new(source)?;
-    let checked = opened.newest()?;
-    let mut shown: Vec<&Timeline> = opened.timelines.iter().collect();
-    shown.retain(|timeline| source.timeline.is_none_or(|number| number == timeline.listing.number));
-    let keys: Vec<Keys> = shown.iter().map(|timeline| keys(&opened.archive, timeline)).collect();
+/// Lists the timelines. Fails if the selected one, by default the newest, is not a healthy backup.
+pub(super) fn run(source: &Source, context: &mut Context<'_>) -> anyhow::Result<()> {
+    // Read the clock first, so that a slow download does not count as lag.
+    let now_ms = context.clock.wall().as_millis() as u64;
+    let reader = ArchiveReader::new(source)?;
+    let selected_timeline = reader.selected_timeline()?;
+    let mut timelines: Vec<&Timeline> = reader.timelines.iter().collect();
+    timelines
+        .retain(|timeline| source.timeline.is_none_or(|number| number == timeline.listing.number));
+    let keys: Vec<KeyRequirements> =
+        timelines.iter().map(|timeline| read_key_requirements(&reader.archive, timeline)).collect();
 
-    // Somebody who is about to restore needs the table, and should not wait for the download.
-    if run.format != OutputFormat::Json {
-        print_table(&shown, &keys, run);
+    // Print the table before the slow download, because the user may need it for a restore.
+    if context.format != OutputFormat::Json {
+        print_table(&timelines, &keys, context);
     }
-    let read_back = checked.read_back(&opened.archive, &*progress());
-    if run.format == OutputFormat::Json {
-        let objects = shown.iter().zip(&keys).map(|(timeline, keys)| {
+
+    let read_result = selected_timeline.read_back(&reader.archive, &*replay_progress());
+    if context.format == OutputFormat::Json {
+        let objects = timelines.iter().zip(&keys).map(|(timeline, keys)| {
             let has_failed =
-                read_back.is_err() && timeline.listing.number == checked.listing.number;
-            json(timeline, keys, if has_failed { 0 } else { timeline.restorable_until() })
+                read_result.is_err() && timeline.listing.number == selected_timeline.listing.number;
+            timeline_to_json(
+                timeline,
+                keys,
+                if has_failed { 0 } else { timeline.restorable_until() },
+            )
         });
-        run.print_line(&Json::List(objects.collect()).line());
+        context.print_line(&Json::List(objects.collect()).line());
     }
-    for missing in shown.iter().filter_map(|timeline| timeline.listing.missing()) {
+
+    for missing_object in timelines.iter().filter_map(|timeline| timeline.listing.missing()) {
         warn(format_args!(
-            "{missing} is missing; `archive verify --all` lists the times that can be restored"
+            "{missing_object} is missing; `archive verify --all` lists the times that can be restored"
         ));
     }
 
     ensure!(
-        source.timeline.is_some() || opened.is_newest(checked),
+        source.timeline.is_some() || reader.is_newest(selected_timeline),
         "the newest timeline cannot be read"
     );
-    if let Err(error) = read_back {
+    if let Err(error) = read_result {
         let advice = match error {
             ArchiveError::Damaged { .. } => {
                 "; run etcdctl archive verify, which requests a new base"
             }
             _ => "",
         };
-        bail!("timeline {} is not known to be restorable: {error}{advice}", checked.listing.number);
+        bail!(
+            "timeline {} is not known to be restorable: {error}{advice}",
+            selected_timeline.listing.number
+        );
     }
-    check_health(&opened.timelines, checked, now)
+    check_health(&reader.timelines, selected_timeline, now_ms)
 }
 
-fn check_health(all: &[Timeline], checked: &Timeline, now: u64) -> anyhow::Result<()> {
+fn check_health(
+    timelines: &[Timeline],
+    selected_timeline: &Timeline,
+    now_ms: u64,
+) -> anyhow::Result<()> {
     let is_growing = |timeline: &Timeline| {
-        now.saturating_sub(timeline.last.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
+        now_ms.saturating_sub(timeline.last.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
     };
     // A timeline that another one has replaced is expected to be old.
-    if !is_growing(checked)
-        && all.iter().any(|other| other.last.bound.time > checked.last.bound.time)
+    if !is_growing(selected_timeline)
+        && timelines.iter().any(|other| other.last.bound.time > selected_timeline.last.bound.time)
     {
         return Ok(());
     }
 
-    let growing: Vec<Timeline> =
-        all.iter().filter(|timeline| is_growing(timeline)).cloned().collect();
+    let growing_timelines: Vec<Timeline> =
+        timelines.iter().filter(|timeline| is_growing(timeline)).cloned().collect();
     let health = Health {
-        restorable_until: checked.restorable_until(),
-        has_conflict: growing.len() > 1 && choose(&growing, Target::Latest, None).is_err(),
-        ..checked.listing.health()
+        restorable_until: selected_timeline.restorable_until(),
+        has_conflict: growing_timelines.len() > 1
+            && choose(&growing_timelines, Target::Latest, None).is_err(),
+        ..selected_timeline.listing.health()
     };
-    health.check(now).map_err(|problem| {
+    health.check(now_ms).map_err(|problem| {
         anyhow!("{problem}. {} Next: {}", problem.explanation(), problem.remedy())
     })
 }
 
-fn print_table(timelines: &[&Timeline], keys: &[Keys], run: &mut Context<'_>) {
-    run.print_line(&table(&HEAD, &timelines.iter().copied().map(row).collect::<Vec<_>>()));
+fn print_table(timelines: &[&Timeline], keys: &[KeyRequirements], context: &mut Context<'_>) {
+    context.print_line(&table(
+        &TABLE_HEADER,
+        &timelines.iter().copied().map(table_row).collect::<Vec<_>>(),
+    ));
 
     let is_encrypted = keys.iter().flatten().any(|(_, names)| !names.is_empty());
-    for (timeline, keys) in timelines.iter().zip(keys).filter(|_| is_encrypted) {
+    if !is_encrypted {
+        return;
+    }
+
+    for (timeline, keys) in timelines.iter().zip(keys) {
         let number = timeline.listing.number;
-        for (from, names) in keys {
-            let needs = if names.is_empty() { "identity".to_owned() } else { names.join(" or ") };
-            run.print_line(&format!("timeline {number} from {} needs {needs}", format_time(*from)));
+        for (start_ms, names) in keys {
+            let key_names =
+                if names.is_empty() { "identity".to_owned() } else { names.join(" or ") };
+            context.print_line(&format!(
+                "timeline {number} from {} needs {key_names}",
+                format_time(*start_ms)
+            ));
         }
     }
 }
 
-/// Times from which on a restore needs one of these keys.
-type Keys = Vec<(u64, Vec<String>)>;
+/// For each period, its start time and the encryption keys of which a restore needs at least one.
+type KeyRequirements = Vec<(u64, Vec<String>)>;
 
-fn keys(archive: &Archive, timeline: &Timeline) -> Keys {
-    let mut all = Keys::new();
+fn read_key_requirements(archive: &Archive, timeline: &Timeline) -> KeyRequirements {
+    let mut requirements = KeyRequirements::new();
     for (base, _) in &timeline.listing.bases {
         match archive.keys_of(&base.in_timeline(timeline.listing.number)) {
-            Ok(names) if all.last().is_some_and(|(_, before)| *before == names) => {}
-            Ok(names) => all.push((base.time, names)),
+            Ok(names)
+                if requirements
+                    .last()
+                    .is_some_and(|(_, previous_names)| *previous_names == names) => {}
+            Ok(names) => requirements.push((base.time, names)),
             Err(error) => warn(error),
         }
     }
-    all
+    requirements
 }
 
-fn cause(timeline: &Timeline) -> &'static str {
+fn describe_cause(timeline: &Timeline) -> &'static str {
     match timeline.last.cause() {
         Cause::First => "first",
         Cause::OtherHistory => "new history",
@@ -124,50 +154,63 @@ fn cause(timeline: &Timeline) -> &'static str {
     }
 }
 
-fn row(timeline: &Timeline) -> Vec<String> {
+fn table_row(timeline: &Timeline) -> Vec<String> {
     let listing = &timeline.listing;
     let end = timeline.last.bound;
-    let first = listing.first_base();
-    let verified = listing.verified.map(|it| {
-        format!("{}, in {}", format_time(it.time), format_duration(Duration::from_millis(it.took)))
+    let first_base = listing.first_base();
+    let verification_text = listing.verified.map(|verification| {
+        format!(
+            "{}, in {}",
+            format_time(verification.time),
+            format_duration(Duration::from_millis(verification.took))
+        )
     });
-    let failed = listing.failure.map(|it| format!("FAILED at {}", format_time(it.time)));
-    let until = timeline.restorable_until();
+    let failure_text =
+        listing.failure.map(|failure| format!("FAILED at {}", format_time(failure.time)));
+    let restorable_until = timeline.restorable_until();
+
     vec![
         listing.number.to_string(),
         format!("{:x}", timeline.last.cluster),
-        cause(timeline).to_owned(),
-        first.map_or_else(|| "no base yet".to_owned(), |base| format_time(base.time)),
-        if until > 0 { format_time(until) } else { "unknown".to_owned() },
-        first.map(|base| format!("{} to {}", base.revision, end.revision)).unwrap_or_default(),
+        describe_cause(timeline).to_owned(),
+        first_base.map_or_else(|| "no base yet".to_owned(), |base| format_time(base.time)),
+        if restorable_until > 0 { format_time(restorable_until) } else { "unknown".to_owned() },
+        first_base.map(|base| format!("{} to {}", base.revision, end.revision)).unwrap_or_default(),
         listing.bases.len().to_string(),
-        failed.or(verified).unwrap_or_else(|| "never".to_owned()),
+        failure_text.or(verification_text).unwrap_or_else(|| "never".to_owned()),
     ]
 }
 
-fn json(timeline: &Timeline, keys: &Keys, restorable_until: u64) -> Json {
+fn timeline_to_json(timeline: &Timeline, keys: &KeyRequirements, restorable_until: u64) -> Json {
     let listing = &timeline.listing;
     let end = timeline.last.bound;
-    let first = listing.first_base();
-    let time = |time| Json::Text(format_time(time));
-    let span = |(from, names): &(u64, Vec<String>)| {
+    let first_base = listing.first_base();
+    let time_to_json = |time_ms| Json::Text(format_time(time_ms));
+    let requirement_to_json = |(start_ms, names): &(u64, Vec<String>)| {
         let names = Json::List(names.iter().cloned().map(Json::Text).collect());
-        Object::default().with("from", time(*from)).with("anyOf", names).end()
+        Object::default().with("from", time_to_json(*start_ms)).with("anyOf", names).end()
     };
+
     Object::default()
         .number("timeline", listing.number)
         .text("cluster", &format!("{:x}", timeline.last.cluster))
-        .text("began", cause(timeline))
-        .opt("from", first.map(|base| time(base.time)))
-        .with("to", time(end.time))
-        .opt("restorableUntil", Some(restorable_until).filter(|it| *it > 0).map(time))
-        .opt_number("firstRevision", first.map_or(0, |base| base.revision))
+        .text("began", describe_cause(timeline))
+        .opt("from", first_base.map(|base| time_to_json(base.time)))
+        .with("to", time_to_json(end.time))
+        .opt(
+            "restorableUntil",
+            Some(restorable_until).filter(|time_ms| *time_ms > 0).map(time_to_json),
+        )
+        .opt_number("firstRevision", first_base.map_or(0, |base| base.revision))
         .number("lastRevision", end.revision)
         .number("bases", listing.bases.len() as u64)
-        .opt("verified", listing.verified.map(|it| time(it.time)))
-        .opt_number("restoreMilliseconds", listing.verified.map_or(0, |it| it.took))
-        .opt("verificationFailed", listing.failure.map(|it| time(it.time)))
-        .with("keys", Json::List(keys.iter().map(span).collect()))
+        .opt("verified", listing.verified.map(|verification| time_to_json(verification.time)))
+        .opt_number(
+            "restoreMilliseconds",
+            listing.verified.map_or(0, |verification| verification.took),
+        )
+        .opt("verificationFailed", listing.failure.map(|failure| time_to_json(failure.time)))
+        .with("keys", Json::List(keys.iter().map(requirement_to_json).collect()))
         .opt("missing", listing.missing().map(Json::Text))
         .end()
 }

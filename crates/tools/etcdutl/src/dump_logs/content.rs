@@ -1,4 +1,4 @@
-//! Collects what `dump-logs` prints of a log, up to its first damaged record.
+//! Reads a WAL for `dump-logs`, stopping at the first damaged record.
 
 use std::path::Path;
 
@@ -14,13 +14,13 @@ use crate::{Context, Failure};
 pub(super) struct LogContent {
     pub(super) metadata: Option<Metadata>,
     pub(super) hard_state: HardState,
-    /// The entries after `start_index`, without those that later ones have replaced.
+    /// The entries after `start_index`, excluding those that were later overwritten.
     pub(super) entries: Vec<raftpb::Entry>,
     /// The index of each snapshot record.
     pub(super) snapshots: Vec<u64>,
-    /// The position and reason, if reading stopped before the end.
+    /// Where and why reading stopped, if it did not reach the end of the log.
     pub(super) damage: Option<String>,
-    /// The indexes before and after the first missing entries. A leader's snapshot leaves such a gap.
+    /// The indexes on either side of the first gap. A leader's snapshot can cause such a gap.
     pub(super) gap: Option<(u64, u64)>,
     start_index: u64,
     /// The checksum of the previous record.
@@ -30,21 +30,21 @@ pub(super) struct LogContent {
 impl LogContent {
     /// Reads the entries after `start_index`.
     pub(super) fn read(
-        run: &Context<'_>,
+        context: &Context<'_>,
         wal: &Path,
         start_index: u64,
     ) -> Result<LogContent, Failure> {
-        let files = run.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
+        let files = context.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
         let names: Vec<_> = files.iter().filter_map(|file| SegmentName::parse(file)).collect();
-        let Some(first) = names.iter().rposition(|name| name.first.0 <= start_index) else {
+        let Some(first_segment) = names.iter().rposition(|name| name.first.0 <= start_index) else {
             return Err(Failure::error(format!("{}: wal: file not found", wal.display())));
         };
 
         let mut content = LogContent { start_index, ..LogContent::default() };
-        for name in &names[first..] {
+        for name in &names[first_segment..] {
             let path = wal.join(name.to_string());
             let mut visit = |record: &RawRecord<'_>| content.add_record(&path, record);
-            if let Err(error) = mainstay_wal::read_raw(&*run.disk, wal, *name, &mut visit) {
+            if let Err(error) = mainstay_wal::read_raw(&*context.disk, wal, *name, &mut visit) {
                 content.damage = Some(describe_damage(error)?);
                 break;
             }
@@ -53,21 +53,21 @@ impl LogContent {
     }
 
     fn add_record(&mut self, path: &Path, record: &RawRecord<'_>) -> Result<(), WalError> {
-        let corrupt = |found: &str| WalError::Corrupt {
+        let corruption_error = |found: &str| WalError::Corrupt {
             file: path.to_owned(),
             offset: record.offset,
             expected: "a record".to_owned(),
             found: found.to_owned(),
         };
         if record.stored_crc != record.computed_crc {
-            return Err(corrupt("one whose checksum does not match"));
+            return Err(corruption_error("one whose checksum does not match"));
         }
         if record.kind == Kind::Crc && self.crc.is_some_and(|crc| crc != record.stored_crc) {
-            return Err(corrupt("one that does not continue the previous segment"));
+            return Err(corruption_error("one that does not continue the previous segment"));
         }
         self.crc = Some(record.stored_crc);
 
-        match record.content().ok_or_else(|| corrupt("one that cannot be decoded"))? {
+        match record.content().ok_or_else(|| corruption_error("one that cannot be decoded"))? {
             Content::Metadata(metadata) => self.metadata = Some(metadata),
             Content::State(hard_state) => self.hard_state = hard_state,
             Content::Snapshot(mark) => self.snapshots.push(mark.index.0),
@@ -83,17 +83,19 @@ impl LogContent {
             return;
         }
 
-        let count = self.entries.partition_point(|earlier| earlier.index() < index);
-        self.entries.truncate(count);
-        let previous = self.entries.last().map_or(self.start_index, raftpb::Entry::index);
-        if previous + 1 < index {
-            self.gap.get_or_insert((previous, index));
+        // An entry overwrites all earlier entries with the same or a higher index.
+        let retained_count =
+            self.entries.partition_point(|existing_entry| existing_entry.index() < index);
+        self.entries.truncate(retained_count);
+        let previous_index = self.entries.last().map_or(self.start_index, raftpb::Entry::index);
+        if previous_index + 1 < index {
+            self.gap.get_or_insert((previous_index, index));
         }
         self.entries.push(convert::entry_to_pb(entry));
     }
 }
 
-/// Describes damage without advice. Any other error is a failure.
+/// Describes a corruption error without the usual repair advice. Propagates any other error.
 pub(super) fn describe_damage(error: WalError) -> Result<String, Failure> {
     let WalError::Corrupt { file, offset, expected, found } = error else {
         return Err(to_failure(error));

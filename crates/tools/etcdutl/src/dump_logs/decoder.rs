@@ -1,5 +1,5 @@
-//! Runs the program of `--stream-decoder`, which gets lines of hexadecimal and replies with
-//! `STATUS|TEXT`.
+//! Runs the external command given with `--stream-decoder`. It receives one line of hexadecimal
+//! per entry and responds with `STATUS|TEXT`.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -10,45 +10,48 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use crate::data_dir::to_failure;
 use crate::{Context, Failure};
 
-/// Running decoder program.
-pub(super) struct Decoder {
+/// A running `--stream-decoder` process.
+pub(super) struct StreamDecoder {
     child: Child,
     stdin: ChildStdin,
-    from: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
 }
 
-impl Decoder {
-    /// Starts the program, whose arguments are separated by spaces.
-    pub(super) fn start(command: &OsStr) -> Result<Decoder, Failure> {
+impl StreamDecoder {
+    /// Spawns `command`, whose arguments are separated by spaces.
+    pub(super) fn start(command: &OsStr) -> Result<StreamDecoder, Failure> {
         let mut words = command.as_bytes().split(|byte| *byte == b' ').map(OsStr::from_bytes);
         let mut decoder = Command::new(words.next().unwrap_or_default());
         decoder.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = mainstay_env_os::spawn_child(&mut decoder)
-            .map_err(|e| to_failure(format!("stream-decoder {}: {e}", command.display())))?;
-        let to = child.stdin.take();
-        let from = child.stdout.take();
-        let to = to.expect("it was asked for");
-        let from = BufReader::new(from.expect("it was asked for"));
-        Ok(Decoder { child, stdin: to, from })
+        let mut child = mainstay_env_os::spawn_child(&mut decoder).map_err(|error| {
+            to_failure(format!("stream-decoder {}: {error}", command.display()))
+        })?;
+
+        let stdin = child.stdin.take().expect("stdin is piped");
+        let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        Ok(StreamDecoder { child, stdin, stdout })
     }
 
-    /// Returns status and text for the data of one entry.
+    /// Sends the data of one entry to the decoder and returns the status and the decoded text.
     pub(super) fn decode(&mut self, data: &[u8]) -> Result<(String, String), Failure> {
-        let mut line = String::with_capacity(2 * data.len() + 1);
+        let mut request = String::with_capacity(2 * data.len() + 1);
         for byte in data {
             // Writing to a String cannot fail.
-            let _ = write!(line, "{byte:02x}");
+            let _ = write!(request, "{byte:02x}");
         }
-        line.push('\n');
-        let failed = |e: std::io::Error| to_failure(format!("stream-decoder: {e}"));
-        self.stdin.write_all(line.as_bytes()).map_err(failed)?;
-        self.stdin.flush().map_err(failed)?;
-        let mut answer = Vec::new();
-        if self.from.read_until(b'\n', &mut answer).map_err(failed)? == 0 {
+        request.push('\n');
+
+        let map_io_error = |error: std::io::Error| to_failure(format!("stream-decoder: {error}"));
+        self.stdin.write_all(request.as_bytes()).map_err(map_io_error)?;
+        self.stdin.flush().map_err(map_io_error)?;
+
+        let mut response = Vec::new();
+        if self.stdout.read_until(b'\n', &mut response).map_err(map_io_error)? == 0 {
             return Err(Failure::error("stream-decoder: EOF"));
         }
-        let answer = String::from_utf8_lossy(&answer).trim_end_matches('\n').to_owned();
-        let parts: Vec<&str> = answer.split('|').collect();
+
+        let response = String::from_utf8_lossy(&response).trim_end_matches('\n').to_owned();
+        let parts: Vec<&str> = response.split('|').collect();
         Ok(match parts.as_slice() {
             [status, text] => ((*status).to_owned(), (*text).to_owned()),
             [text] => {
@@ -63,21 +66,23 @@ impl Decoder {
         })
     }
 
-    /// Ends the program, and prints its standard error.
-    pub(super) fn end(mut self, run: &mut Context<'_>) -> Result<(), Failure> {
+    /// Closes the decoder's input, waits for it to exit, and prints its standard error.
+    pub(super) fn finish(mut self, context: &mut Context<'_>) -> Result<(), Failure> {
         drop(self.stdin);
-        let mut output = String::new();
-        if let Some(mut errors) = self.child.stderr.take() {
+        let mut error_output = String::new();
+        if let Some(mut stderr) = self.child.stderr.take() {
             // Unreadable error output is dropped.
-            let _ = errors.read_to_string(&mut output);
+            let _ = stderr.read_to_string(&mut error_output);
         }
+
         let status = self.child.wait().map_err(to_failure)?;
-        if !output.is_empty() {
-            run.print_error(&format!("decoder stderr: {output}"));
+        if !error_output.is_empty() {
+            context.print_error(&format!("decoder stderr: {error_output}"));
         }
-        match status.success() {
-            true => Ok(()),
-            false => Err(Failure::error(format!("stream-decoder: {status}"))),
+        if status.success() {
+            Ok(())
+        } else {
+            Err(Failure::error(format!("stream-decoder: {status}")))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Option `dump-logs --raw`: prints every record of every segment.
+//! The `dump-logs --raw` mode, which prints every record of every segment.
 
 use std::path::Path;
 
@@ -10,54 +10,58 @@ use super::content::describe_damage;
 use crate::data_dir::path_error;
 use crate::{Context, Failure, protobuf_text};
 
-/// Prints all records, but entries only from index `from` on.
-pub(super) fn run(run: &mut Context<'_>, wal: &Path, from: Option<u64>) -> Result<(), Failure> {
-    let disk = run.disk.clone();
+/// Prints all records, except for entries, snapshots and hard states before `start_index`.
+pub(super) fn run(
+    context: &mut Context<'_>,
+    wal: &Path,
+    start_index: Option<u64>,
+) -> Result<(), Failure> {
+    let disk = context.disk.clone();
     let mut names = Vec::new();
     for file in disk.list(wal).map_err(|error| path_error("open", wal, &error))? {
         match SegmentName::parse(&file) {
             Some(name) => names.push(name),
-            None => run.print_error(&format!("Warning: Ignoring not .wal file: {file}")),
+            None => context.print_error(&format!("Warning: Ignoring not .wal file: {file}")),
         }
     }
 
-    for (number, name) in names.iter().enumerate() {
+    for (position, name) in names.iter().enumerate() {
         let result = mainstay_wal::read_raw(&*disk, wal, *name, &mut |record| {
-            print_record(run, record, from.unwrap_or(0));
+            print_record(context, record, start_index.unwrap_or(0));
             Ok(())
         });
         let Err(error) = result else { continue };
 
         let damage = describe_damage(error)?;
-        run.print_line(&format!(
+        context.print_line(&format!(
             "ErrUnexpectedEOF: The last record might be corrupted, error: {damage}."
         ));
-        return Err(Failure::error(match names.len() - number - 1 {
+        return Err(Failure::error(match names.len() - position - 1 {
             0 => damage,
-            remaining => format!("{damage}; {remaining} segments follow"),
+            remaining_count => format!("{damage}; {remaining_count} segments follow"),
         }));
     }
-    run.print_line("EOF: All entries were processed.");
+    context.print_line("EOF: All entries were processed.");
     Ok(())
 }
 
-fn print_record(run: &mut Context<'_>, record: &RawRecord<'_>, from: u64) {
+fn print_record(context: &mut Context<'_>, record: &RawRecord<'_>, start_index: u64) {
     let RawRecord { offset, stored_crc, computed_crc, data, .. } = *record;
     if stored_crc != computed_crc {
-        run.print_error(&format!(
+        context.print_error(&format!(
             "Error: Reading entry failed with CRC error: offset {offset}: crc {stored_crc} stored, \
              {computed_crc} computed"
         ));
     }
 
     let text = match record.content() {
-        Some(Content::Entry(entry)) if entry.index.0 < from => return,
-        Some(Content::Snapshot(mark)) if mark.index.0 < from => return,
-        Some(Content::State(hard_state)) if hard_state.commit.0 < from => return,
+        Some(Content::Entry(entry)) if entry.index.0 < start_index => return,
+        Some(Content::Snapshot(mark)) if mark.index.0 < start_index => return,
+        Some(Content::State(hard_state)) if hard_state.commit.0 < start_index => return,
         Some(Content::Entry(entry)) => Some(format_entry(&entry)),
         Some(Content::Snapshot(mark)) => Some(format!("index:{} term:{}", mark.index, mark.term)),
-        Some(Content::State(_)) => protobuf_text::text::<raftpb::HardState>(data),
-        Some(Content::Metadata(_)) => protobuf_text::text::<pb::Metadata>(data),
+        Some(Content::State(_)) => protobuf_text::format_message::<raftpb::HardState>(data),
+        Some(Content::Metadata(_)) => protobuf_text::format_message::<pb::Metadata>(data),
         Some(Content::Crc) => Some(stored_crc.to_string()),
         None => None,
     };
@@ -69,7 +73,7 @@ fn print_record(run: &mut Context<'_>, record: &RawRecord<'_>, from: u64) {
         Kind::Snapshot => "Snapshot",
     };
     let text = text.unwrap_or_else(|| format!("??? at offset {offset}"));
-    run.print_line(&format!("{label}: {text}"));
+    context.print_line(&format!("{label}: {text}"));
 }
 
 fn format_entry(entry: &Entry) -> String {
@@ -80,7 +84,7 @@ fn format_entry(entry: &Entry) -> String {
     };
     let data = match &entry.data[..] {
         [] => String::new(),
-        data => format!(" Data:{} ", protobuf_text::escaped(data)),
+        data => format!(" Data:{} ", protobuf_text::quote_bytes(data)),
     };
     format!("Term:{} Index:{}{kind}{data}", entry.term, entry.index)
 }

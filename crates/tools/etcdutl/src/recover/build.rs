@@ -1,4 +1,4 @@
-//! Builds the directory of a cluster with one member from that of a survivor.
+//! Builds the data directory of a single-member cluster from a survivor's data directory.
 
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
@@ -9,104 +9,120 @@ use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal};
 
 use super::Survivor;
-use crate::data_dir::{DataDir, directory_of, path_error, to_failure};
-use crate::repair::copy;
+use crate::data_dir::{
+    DataDir, create_dir_all, parent_dir, path_error, path_exists, rename, sync_dir, to_failure,
+};
+use crate::repair::copy_file;
 use crate::{Context, Failure};
 
-/// Copies the survivor's db and log, and appends committed entries of `term` that remove all other
-/// members. One rename then gives the directory its final name.
-pub(super) fn cluster_of_one(
-    run: &mut Context<'_>,
-    best: &Survivor,
-    others: &[MemberId],
+/// Copies the survivor's database and log, and appends committed entries in `term` that remove all
+/// other members. The directory is built under a temporary name and then renamed atomically.
+pub(super) fn create_single_member_cluster(
+    context: &mut Context<'_>,
+    survivor: &Survivor,
+    other_members: &[MemberId],
     term: u64,
-    to: &Path,
+    target_dir: &Path,
 ) -> Result<(), Failure> {
-    if run.disk.metadata(to).map_err(|e| path_error("stat", to, &e))?.is_some() {
-        return Err(to_failure(format!("{} already exists", to.display())));
+    if path_exists(context, target_dir)? {
+        return Err(to_failure(format!("{} already exists", target_dir.display())));
     }
-    let building = building_path(to);
-    if run.disk.metadata(&building).map_err(|e| path_error("stat", &building, &e))?.is_some() {
-        run.disk.remove_dir_all(&building).map_err(|e| path_error("remove", &building, &e))?;
+
+    let staging_dir = staging_path(target_dir);
+    if path_exists(context, &staging_dir)? {
+        context
+            .disk
+            .remove_dir_all(&staging_dir)
+            .map_err(|error| path_error("remove", &staging_dir, &error))?;
     }
-    let made = build(run, best, others, term, &building);
-    if let Err(failure) = made {
+    if let Err(failure) = write_data_dir(context, survivor, other_members, term, &staging_dir) {
         // Best effort: the next run removes a leftover directory.
-        let _ = run.disk.remove_dir_all(&building);
+        let _ = context.disk.remove_dir_all(&staging_dir);
         return Err(failure);
     }
-    run.disk.rename(&building, to).map_err(|e| path_error("rename", &building, &e))?;
-    let parent = directory_of(to);
-    run.disk.sync_dir(parent).map_err(|e| path_error("sync", parent, &e))
+
+    rename(context, &staging_dir, target_dir)?;
+    let parent = parent_dir(target_dir);
+    sync_dir(context, parent)
 }
 
-fn building_path(to: &Path) -> PathBuf {
-    let mut name = to.file_name().unwrap_or_default().to_owned();
+fn staging_path(target_dir: &Path) -> PathBuf {
+    let mut name = target_dir.file_name().unwrap_or_default().to_owned();
     name.push(".recover.tmp");
-    to.with_file_name(name)
+    target_dir.with_file_name(name)
 }
 
-fn build(
-    run: &mut Context<'_>,
-    best: &Survivor,
-    others: &[MemberId],
+fn write_data_dir(
+    context: &mut Context<'_>,
+    survivor: &Survivor,
+    other_members: &[MemberId],
     term: u64,
-    building: &Path,
+    staging_dir: &Path,
 ) -> Result<(), Failure> {
-    let from = DataDir::new(&best.root);
-    let target = DataDir::new(building);
-    run.disk.create_dir_all(building).map_err(|e| path_error("mkdir", building, &e))?;
-    // The member's user must own the new directory, wherever it lies. All files in it follow.
-    if let Ok(old) = std::fs::metadata(&from.snap) {
+    let source = DataDir::new(&survivor.root);
+    let target = DataDir::new(staging_dir);
+    create_dir_all(context, staging_dir)?;
+    // The member's user must own the new directory. Files created in it inherit that owner.
+    if let Ok(metadata) = std::fs::metadata(&source.snap) {
         // Some file systems have no owners, and only root may change them.
-        let _ = lchown(building, Some(old.uid()), Some(old.gid()));
+        let _ = lchown(staging_dir, Some(metadata.uid()), Some(metadata.gid()));
     }
-    run.disk.create_dir_all(&target.snap).map_err(|e| path_error("mkdir", &target.snap, &e))?;
-    run.start_progress("copying", &from.snap, 1);
-    for name in run.disk.list(&from.snap).map_err(|e| path_error("open", &from.snap, &e))? {
-        let is_left = name.contains(".tmp") || name.ends_with(".broken") || name.starts_with("tmp");
-        let path = from.snap.join(&name);
-        let copied = target.snap.join(&name);
-        let found = run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?;
-        if let Some(found) = found.filter(|found| !found.is_dir && !is_left) {
-            copy(run, &path, &copied, found.len)?;
+
+    create_dir_all(context, &target.snap)?;
+    context.start_progress("copying", &source.snap, 1);
+    for name in
+        context.disk.list(&source.snap).map_err(|error| path_error("open", &source.snap, &error))?
+    {
+        let is_leftover =
+            name.contains(".tmp") || name.ends_with(".broken") || name.starts_with("tmp");
+        let path = source.snap.join(&name);
+        let target_path = target.snap.join(&name);
+        let metadata =
+            context.disk.metadata(&path).map_err(|error| path_error("stat", &path, &error))?;
+        if let Some(metadata) = metadata.filter(|metadata| !metadata.is_dir && !is_leftover) {
+            copy_file(context, &path, &target_path, metadata.len)?;
         }
     }
-    mainstay_wal::snap::remove_after(&*run.disk, &target.snap, best.mark.index)
+    mainstay_wal::snap::remove_after(&*context.disk, &target.snap, survivor.mark.index)
         .map_err(to_failure)?;
-    write_log(run, best, others, term, &target.wal)?;
-    for made in [&*target.snap, &target.wal, directory_of(&target.wal), building] {
-        run.disk.sync_dir(made).map_err(|e| path_error("sync", made, &e))?;
+
+    write_log(context, survivor, other_members, term, &target.wal)?;
+    for directory in [&*target.snap, &target.wal, parent_dir(&target.wal), staging_dir] {
+        sync_dir(context, directory)?;
     }
     Ok(())
 }
 
-/// Writes the log anew. The old one may have the record of a leader's snapshot that never counted,
-/// and that would count once later entries are committed.
+/// Writes a new WAL instead of copying the old one. The old one may contain the record of a
+/// leader's snapshot that never took effect, but would become valid as the commit index advances.
 fn write_log(
-    run: &Context<'_>,
-    best: &Survivor,
-    others: &[MemberId],
+    context: &Context<'_>,
+    survivor: &Survivor,
+    other_members: &[MemberId],
     term: u64,
-    to: &Path,
+    wal_dir: &Path,
 ) -> Result<(), Failure> {
-    let metadata = Metadata { member: best.member, cluster: best.cluster };
-    let mut wal = Wal::create(run.disk.clone(), to, metadata).map_err(to_failure)?;
-    if best.mark.index.0 > 0 {
-        // Logs of etcd 3.4 have no members in their records.
-        let conf_state =
-            best.mark.conf_state.clone().or_else(|| Some(best.configuration.conf_state.clone()));
-        let mark = SnapshotMark { conf_state, ..best.mark.clone() };
-        wal.save_received(&mark, Some(best.state)).map_err(to_failure)?;
+    let metadata = Metadata { member: survivor.member, cluster: survivor.cluster };
+    let mut wal = Wal::create(context.disk.clone(), wal_dir, metadata).map_err(to_failure)?;
+    if survivor.mark.index.0 > 0 {
+        // The snapshot records of etcd 3.4 do not include the configuration.
+        let conf_state = survivor
+            .mark
+            .conf_state
+            .clone()
+            .or_else(|| Some(survivor.configuration.conf_state.clone()));
+        let mark = SnapshotMark { conf_state, ..survivor.mark.clone() };
+        wal.save_received(&mark, Some(survivor.hard_state)).map_err(to_failure)?;
     }
-    let mut index = best.last().1;
-    let mut entries = best.entries.clone();
-    for other in others {
+
+    let mut index = survivor.last_index();
+    let mut entries = survivor.entries.clone();
+    for member_id in other_members {
         index += 1;
         let change = ConfChange {
             id: 0,
             kind: ConfChangeKind::RemoveNode,
-            node: *other,
+            node: *member_id,
             context: Bytes::new(),
         };
         entries.push(Entry {
@@ -116,7 +132,8 @@ fn write_log(
             data: change.encode(),
         });
     }
-    let state = HardState { term: Term(term), vote: best.member, commit: Index(index) };
-    wal.save(Some(&state), &entries, true).map_err(to_failure)?;
+
+    let hard_state = HardState { term: Term(term), vote: survivor.member, commit: Index(index) };
+    wal.save(Some(&hard_state), &entries, true).map_err(to_failure)?;
     wal.close().map_err(to_failure)
 }

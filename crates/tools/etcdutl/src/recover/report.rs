@@ -1,4 +1,4 @@
-//! Output of `recover` in each form.
+//! Prints the report of `recover` in each output format.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::Survivor;
 use crate::Context;
 use crate::context::OutputFormat;
 
-/// Columns of the table, with their names in JSON.
+/// The heading and the JSON field name of each column.
 const COLUMNS: [(&str, &str); 8] = [
     ("DIRECTORY", "directory"),
     ("MEMBER", "member"),
@@ -23,163 +23,206 @@ const COLUMNS: [(&str, &str); 8] = [
     ("REVISION", "revision"),
 ];
 
-/// Prints every survivor. JSON is printed at the end, as one object.
-pub(super) fn survivors(run: &mut Context<'_>, survivors: &[Survivor]) {
-    let head = COLUMNS.map(|(name, _)| name);
-    let rows: Vec<Vec<String>> = survivors.iter().map(row).collect();
-    match run.format {
+/// Prints one row per survivor. Does nothing for JSON, which is printed as one object at the end.
+pub(super) fn print_survivors(context: &mut Context<'_>, survivors: &[Survivor]) {
+    let header = COLUMNS.map(|(name, _)| name);
+    let rows: Vec<Vec<String>> = survivors.iter().map(table_row).collect();
+
+    match context.format {
         OutputFormat::Json => {}
-        OutputFormat::Table => run.print_line(&table(&head, &rows)),
+        OutputFormat::Table => context.print_line(&table(&header, &rows)),
         OutputFormat::Fields => {
-            for (name, cell) in rows.iter().flat_map(|row| head.iter().zip(row)) {
+            for (name, cell) in rows.iter().flat_map(|row| header.iter().zip(row)) {
                 let name = format!("{}{}", &name[..1], name[1..].to_lowercase());
                 let is_text = cell.parse::<i64>().is_err();
                 let cell = if is_text { quote(cell.as_bytes()) } else { cell.clone() };
-                run.print_line(&format!("\"{name}\" : {cell}"));
+                context.print_line(&format!("\"{name}\" : {cell}"));
             }
         }
         OutputFormat::Simple | OutputFormat::Protobuf => {
-            run.print_line(&head.join(", ").to_lowercase());
-            rows.iter().for_each(|row| run.print_line(&row.join(", ")));
+            context.print_line(&header.join(", ").to_lowercase());
+            for row in &rows {
+                context.print_line(&row.join(", "));
+            }
         }
     }
 }
 
-fn row(survivor: &Survivor) -> Vec<String> {
+fn table_row(survivor: &Survivor) -> Vec<String> {
     let mut row = vec![survivor.root.display().to_string(), survivor.member.to_string()];
-    row.extend(numbers(survivor).iter().map(i128::to_string));
+    row.extend(numeric_columns(survivor).iter().map(i128::to_string));
     row
 }
 
-fn numbers(survivor: &Survivor) -> [i128; 6] {
-    let (term, index) = survivor.last();
-    let counts = [survivor.state.term.0, term, index, survivor.committed(), survivor.applied]
-        .map(i128::from);
-    let [state, term, index, committed, applied] = counts;
-    [state, term, index, committed, applied, survivor.revision.into()]
+fn numeric_columns(survivor: &Survivor) -> [i128; 6] {
+    [
+        survivor.hard_state.term.0.into(),
+        survivor.last_term().into(),
+        survivor.last_index().into(),
+        survivor.commit_index().into(),
+        survivor.applied_index.into(),
+        survivor.revision.into(),
+    ]
 }
 
-/// Says whether the lost voters can have committed entries that no survivor has.
-fn entries_of_lost_voters(
-    best: &Survivor,
+/// Describes whether the lost voters may have committed entries that no survivor has.
+/// `possible_voters` holds the newest set of voters, followed by the committed set.
+fn describe_possible_loss(
+    best_survivor: &Survivor,
     survivors: &[Survivor],
     possible_voters: [&BTreeSet<MemberId>; 2],
 ) -> String {
-    let [newest, committed] = possible_voters.map(|voters| {
-        let whole = survivors.iter().filter(|survivor| !survivor.may_lack_entries);
-        let alive = whole.filter(|survivor| voters.contains(&survivor.member)).count();
-        (voters.len().saturating_sub(alive), voters.len())
-    });
-    let (lost, all) = if 2 * committed.0 > committed.1 { committed } else { newest };
-    let quorum = all / 2 + 1;
-    let last = best.last().1;
-    let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
-        true => "are missing or have lost the end of their log",
-        false => "are missing",
+    let count_lost = |voters: &BTreeSet<MemberId>| {
+        let intact_count = survivors
+            .iter()
+            .filter(|survivor| !survivor.may_lack_entries && voters.contains(&survivor.member))
+            .count();
+        voters.len().saturating_sub(intact_count)
     };
-    let count = format!("{lost} of {all} voting members {absent}");
-    if lost >= quorum {
+    let [newest_voters, committed_voters] = possible_voters;
+    let is_committed_quorum_lost = 2 * count_lost(committed_voters) > committed_voters.len();
+    let voters = if is_committed_quorum_lost { committed_voters } else { newest_voters };
+
+    let lost_count = count_lost(voters);
+    let voter_count = voters.len();
+    let quorum = voter_count / 2 + 1;
+    let last_index = best_survivor.last_index();
+    let condition = if survivors.iter().any(|survivor| survivor.may_lack_entries) {
+        "are missing or have lost the end of their log"
+    } else {
+        "are missing"
+    };
+    let summary = format!("{lost_count} of {voter_count} voting members {condition}");
+
+    if lost_count >= quorum {
         format!(
-            "possibly entries after index {last}: {count}, and a write may have been stored \
+            "possibly entries after index {last_index}: {summary}, and a write may have been stored \
              on only {quorum} of them"
         )
-    } else if 2 * lost == all && best.may_have_changed_voters() {
-        // A leader counts the old voters until it has applied a change. Half of the voters are a
-        // quorum of one voter less, or of one more together with that one.
+    } else if 2 * lost_count == voter_count && best_survivor.may_have_changed_voters() {
+        // A leader uses the old configuration until it has applied a change. Half of the
+        // current voters are a quorum if the old configuration had one voter fewer. If it had
+        // one more, they are a quorum together with that voter.
         format!(
-            "possibly entries after index {last}, but only if the voters had just changed: \
-             {count}, and they may have been a quorum for a leader that still used the old \
+            "possibly entries after index {last_index}, but only if the voters had just changed: \
+             {summary}, and they may have been a quorum for a leader that still used the old \
              configuration"
         )
     } else {
         format!(
-            "nothing else that was acknowledged: {count}, and every write is stored on {quorum}"
+            "nothing else that was acknowledged: {summary}, and every write is stored on {quorum}"
         )
     }
 }
 
-/// Conclusions from the comparison of the survivors.
-pub(super) struct Conclusions {
-    longest: String,
+/// The findings from comparing the survivors' logs, as messages for the user.
+pub(super) struct RecoveryReport {
+    longest_log: String,
     /// Name of the member with the longest log.
     name: String,
-    dropped: Vec<String>,
-    missing: Vec<String>,
-    /// Directory of the new cluster.
+    dropped_entries: Vec<String>,
+    missing_entries: Vec<String>,
+    /// The data directory of the new cluster, once it has been created.
     pub(super) new_dir: Option<String>,
 }
 
-impl Conclusions {
-    pub(super) fn of(
-        best: &Survivor,
+impl RecoveryReport {
+    pub(super) fn new(
+        best_survivor: &Survivor,
         survivors: &[Survivor],
         possible_voters: [&BTreeSet<MemberId>; 2],
-    ) -> Conclusions {
-        let (term, last) = best.last();
-        let longest = format!("{}, up to index {last} of term {term}", best.root.display());
-        let others = survivors.iter().filter(|other| other.member != best.member);
-        let dropped = others.filter_map(|other| {
-            let differs = other.entries.iter().find(|entry| {
-                let same = best.entries.iter().find(|ours| ours.index == entry.index);
-                same.map_or(entry.index.0 > last, |ours| ours.term != entry.term)
+    ) -> RecoveryReport {
+        let term = best_survivor.last_term();
+        let last_index = best_survivor.last_index();
+        let longest_log =
+            format!("{}, up to index {last_index} of term {term}", best_survivor.root.display());
+
+        let other_survivors = survivors.iter().filter(|other| other.member != best_survivor.member);
+        let dropped_entries = other_survivors.filter_map(|other| {
+            let first_conflict = other.entries.iter().find(|entry| {
+                let counterpart =
+                    best_survivor.entries.iter().find(|best_entry| best_entry.index == entry.index);
+                counterpart
+                    .map_or(entry.index.0 > last_index, |best_entry| best_entry.term != entry.term)
             });
-            let from = differs?.index;
-            let to = other.last().1;
+            let start_index = first_conflict?.index;
+            let end_index = other.last_index();
             let root = other.root.display();
-            Some(format!("entries {from} to {to} of {root}, which were never committed"))
+            Some(format!(
+                "entries {start_index} to {end_index} of {root}, which were never committed"
+            ))
         });
-        let dropped = dropped.collect();
-        let known = survivors.iter().map(Survivor::committed).max().unwrap_or(0);
-        let mut missing = Vec::new();
-        if known > last {
-            missing.push(format!("entries {} to {known}, which were committed", last + 1));
+        let dropped_entries = dropped_entries.collect();
+
+        let max_commit_index = survivors.iter().map(Survivor::commit_index).max().unwrap_or(0);
+        let mut missing_entries = Vec::new();
+        if max_commit_index > last_index {
+            missing_entries.push(format!(
+                "entries {} to {max_commit_index}, which were committed",
+                last_index + 1
+            ));
         }
-        missing.push(entries_of_lost_voters(best, survivors, possible_voters));
-        Conclusions { longest, name: best.name.clone(), dropped, missing, new_dir: None }
+        missing_entries.push(describe_possible_loss(best_survivor, survivors, possible_voters));
+
+        RecoveryReport {
+            longest_log,
+            name: best_survivor.name.clone(),
+            dropped_entries,
+            missing_entries,
+            new_dir: None,
+        }
     }
 
-    /// Prints the conclusions, in every form but JSON.
-    pub(super) fn print(&self, run: &mut Context<'_>) {
-        let longest = [("longest", &self.longest)];
-        let dropped = self.dropped.iter().map(|what| ("dropped", what));
-        let missing = self.missing.iter().map(|what| ("missing", what));
-        for (kind, what) in longest.into_iter().chain(dropped).chain(missing) {
-            run.print_finding(kind, what);
+    /// Prints the findings, unless the output format is JSON.
+    pub(super) fn print(&self, context: &mut Context<'_>) {
+        context.print_finding("longest", &self.longest_log);
+        for description in &self.dropped_entries {
+            context.print_finding("dropped", description);
+        }
+        for description in &self.missing_entries {
+            context.print_finding("missing", description);
         }
     }
 
     /// Prints the next steps, or the whole report in JSON.
-    pub(super) fn print_next_steps(&self, run: &mut Context<'_>, survivors: &[Survivor]) {
-        if run.format == OutputFormat::Json {
-            return run.print_line(&self.json(survivors).line());
+    pub(super) fn print_next_steps(&self, context: &mut Context<'_>, survivors: &[Survivor]) {
+        if context.format == OutputFormat::Json {
+            context.print_line(&self.to_json(survivors).line());
+            return;
         }
-        let Some(to) = &self.new_dir else { return };
+
+        let Some(new_dir) = &self.new_dir else { return };
         let name = match self.name.as_str() {
             "" => "its previous name".to_owned(),
             name => format!("--name {name}"),
         };
-        let next = format!(
-            "{to}. Start etcd with --data-dir {to} and {name}, and add members to it. Never \
+        let instructions = format!(
+            "{new_dir}. Start etcd with --data-dir {new_dir} and {name}, and add members to it. Never \
              start a member on any of the old directories again"
         );
-        run.print_finding("made", &next);
+        context.print_finding("made", &instructions);
     }
 
-    fn json(&self, survivors: &[Survivor]) -> Json {
-        let texts = |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
+    fn to_json(&self, survivors: &[Survivor]) -> Json {
+        let to_json_list =
+            |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
         let survivors = survivors.iter().map(|survivor| {
-            let named = Object::default()
+            let mut object = Object::default()
                 .text("directory", &survivor.root.display().to_string())
                 .number("member", survivor.member.0);
-            let numbers = COLUMNS[2..].iter().zip(numbers(survivor));
-            numbers.fold(named, |object, ((_, name), n)| object.number(name, n)).end()
+            for ((_, name), value) in COLUMNS[2..].iter().zip(numeric_columns(survivor)) {
+                object = object.number(name, value);
+            }
+            object.end()
         });
-        let object = Object::default()
+
+        Object::default()
             .with("survivors", Json::List(survivors.collect()))
-            .text("longest", &self.longest)
+            .text("longest", &self.longest_log)
             .opt_text("name", &self.name)
-            .with("dropped", texts(&self.dropped))
-            .with("missing", texts(&self.missing));
-        object.opt_text("made", self.new_dir.as_deref().unwrap_or_default()).end()
+            .with("dropped", to_json_list(&self.dropped_entries))
+            .with("missing", to_json_list(&self.missing_entries))
+            .opt_text("made", self.new_dir.as_deref().unwrap_or_default())
+            .end()
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the state of a damaged db, and saves its valid rows.
+//! Reads the state of a damaged database and salvages its valid rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,37 +13,37 @@ use mainstay_proto::{Message as _, authpb, leasepb};
 use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, MemberId, Term, Version};
 
-use super::{BACKUP_ADVICE, Plan, Step};
+use super::{BACKUP_ADVICE, RepairPlan, RepairStep};
 use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
 use crate::{Context, Failure};
 
-/// Maximum depth of a tree.
+/// Maximum depth of a B+tree. Anything deeper is treated as damage.
 const DEPTH_MAX: usize = 64;
-/// Maximum rows in one commit of the new file.
-const ROWS: usize = 10_000;
-/// Maximum bytes in one commit of the new file, which are in memory together.
-const BYTES: usize = 16 << 20;
+/// Maximum number of rows per commit when rebuilding the database.
+const BATCH_ROWS_MAX: usize = 10_000;
+/// Maximum number of bytes per commit when rebuilding the database, which bounds memory use.
+const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// State that a db describes.
+/// The log position, membership and storage version recorded in a database.
 #[derive(Default)]
-pub(crate) struct Db {
-    /// Index and term up to which the db has applied the log.
-    pub(crate) applied: (u64, u64),
+pub(crate) struct DbState {
+    pub(crate) applied_index: u64,
+    pub(super) applied_term: u64,
     pub(super) conf_state: Option<ConfState>,
-    pub(crate) storage: Option<Version>,
+    pub(crate) storage_version: Option<Version>,
     pub(crate) membership: Membership,
-    compacted: i64,
+    compact_revision: i64,
 }
 
-impl Db {
+impl DbState {
     /// Reads the state of a database whose pages are intact. Returns `None` if a row is invalid.
-    pub(super) fn read_intact(reader: &Reader) -> Result<Option<Db>, bolt::Error> {
-        let mut db = Db::default();
+    pub(super) fn read_intact(reader: &Reader) -> Result<Option<DbState>, bolt::Error> {
+        let mut db = DbState::default();
         for bucket in reader.buckets()? {
             let mut cursor = reader.cursor(&bucket)?;
             let mut row = cursor.first()?;
             while let Some((key, value)) = row {
-                if row_fault(&bucket, &key, &value).is_some() {
+                if find_row_fault(&bucket, &key, &value).is_some() {
                     return Ok(None);
                 }
                 db.add_row(&bucket, &key, &value);
@@ -53,27 +53,29 @@ impl Db {
         Ok(Some(db))
     }
 
-    /// Returns whether the db has applied an entry that replaced one of `entries`.
+    /// Returns whether the database has applied an entry that overwrote one of `entries`.
     pub(crate) fn contradicts(&self, entries: &[Entry], commit: Index) -> bool {
-        let applied = (Index(self.applied.0), Term(self.applied.1));
-        mainstay_wal::has_replaced_entry(entries, commit, applied)
+        let applied_position = (Index(self.applied_index), Term(self.applied_term));
+        mainstay_wal::has_replaced_entry(entries, commit, applied_position)
     }
 
-    /// Returns whether any row names this member.
-    pub(crate) fn names(&self, id: MemberId) -> bool {
-        let has = |state: &ConfState| state.voters.contains(&id) || state.learners.contains(&id);
-        self.membership.member(id).is_some() || self.conf_state.as_ref().is_some_and(has)
+    /// Returns whether the member rows or the `confState` row contain `id`.
+    pub(crate) fn mentions_member(&self, id: MemberId) -> bool {
+        let contains_member =
+            |state: &ConfState| state.voters.contains(&id) || state.learners.contains(&id);
+        self.membership.member(id).is_some()
+            || self.conf_state.as_ref().is_some_and(contains_member)
     }
 
-    pub(super) fn voters(&self) -> usize {
+    pub(super) fn voter_count(&self) -> usize {
         match self.current_conf_state() {
             Some(state) => state.voters.len(),
             None => self.membership.voters().len(),
         }
     }
 
-    /// Returns the row `confState` if it agrees with the member rows. A restore by upstream etcd
-    /// leaves the row of the old cluster.
+    /// Returns the `confState` row if it agrees with the member rows. After a restore by upstream
+    /// etcd, it still describes the old cluster.
     pub(super) fn current_conf_state(&self) -> Option<&ConfState> {
         let members: BTreeSet<_> = self.membership.members().map(|member| member.id).collect();
         let has_same_members = |state: &&ConfState| {
@@ -82,30 +84,33 @@ impl Db {
         self.conf_state.as_ref().filter(has_same_members)
     }
 
-    /// Reads a row of any bucket but `key`. Invalid rows are skipped.
+    /// Updates the state from a row of any bucket except `key`. Invalid rows are skipped.
     fn add_row(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
-        let number = || value.try_into().map_or(0, u64::from_be_bytes);
+        let decode_u64 = || value.try_into().map_or(0, u64::from_be_bytes);
         if bucket == Bucket::Meta.name() {
             match key {
-                meta::CONSISTENT_INDEX => self.applied.0 = number(),
-                meta::TERM => self.applied.1 = number(),
+                meta::CONSISTENT_INDEX => self.applied_index = decode_u64(),
+                meta::TERM => self.applied_term = decode_u64(),
                 meta::CONF_STATE => self.conf_state = parse_conf_state(value),
                 meta::STORAGE_VERSION => {
-                    self.storage = std::str::from_utf8(value).ok().and_then(|v| v.parse().ok());
+                    self.storage_version =
+                        std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
                 }
                 meta::SCHEDULED_COMPACT_REV | meta::FINISHED_COMPACT_REV => {
-                    let main = decode_revision(value).map_or(0, |(revision, _)| revision.main);
-                    self.compacted = self.compacted.max(main);
+                    let main_revision =
+                        decode_revision(value).map_or(0, |(revision, _)| revision.main);
+                    self.compact_revision = self.compact_revision.max(main_revision);
                 }
                 _ => {}
             }
             return;
         }
-        // An invalid row shows when the members are compared.
+
+        // Errors can be ignored here: a skipped row is noticed when the members are compared.
         let _ = match bucket {
-            b if b == Bucket::Members.name() => self.membership.load_member(key, value),
-            b if b == Bucket::MembersRemoved.name() => self.membership.load_removed(key),
-            b if b == Bucket::Cluster.name() && key == b"clusterVersion" => {
+            name if name == Bucket::Members.name() => self.membership.load_member(key, value),
+            name if name == Bucket::MembersRemoved.name() => self.membership.load_removed(key),
+            name if name == Bucket::Cluster.name() && key == b"clusterVersion" => {
                 self.membership.load_version(value)
             }
             _ => Ok(()),
@@ -113,49 +118,49 @@ impl Db {
     }
 }
 
-/// Unreadable part of a bucket.
+/// A range of keys that cannot be read because a page is damaged.
 #[derive(Clone, Debug)]
 struct UnreadableRange {
-    bucket: Vec<u8>,
+    span: KeySpan,
     page: u64,
-    why: String,
-    from: Option<Vec<u8>>,
-    until: Option<Vec<u8>>,
+    reason: String,
 }
 
 impl UnreadableRange {
     fn describe(&self) -> String {
-        if self.bucket == Bucket::Key.name() {
-            let revision = |key: &Option<Vec<u8>>| {
-                let key = key.as_ref()?;
-                Some(decode_revision(key).ok()?.0.to_string())
+        let KeySpan { bucket, start_key, end_key } = &self.span;
+        if bucket == Bucket::Key.name() {
+            let format_revision = |key: &Option<Vec<u8>>| {
+                let (revision, _) = decode_revision(key.as_ref()?).ok()?;
+                Some(revision.to_string())
             };
-            let from = revision(&self.from).unwrap_or_else(|| "the first".to_owned());
-            let until = revision(&self.until).unwrap_or_else(|| "the last".to_owned());
+            let start = format_revision(start_key).unwrap_or_else(|| "the first".to_owned());
+            let end = format_revision(end_key).unwrap_or_else(|| "the last".to_owned());
             return format!(
-                "revisions of the key space from {from} to {until} that are stored on or \
+                "revisions of the key space from {start} to {end} that are stored on or \
                  below page {}; a key whose latest revision is among them reverts to an older \
                  one",
                 self.page
             );
         }
-        let bucket = self.bucket.escape_ascii();
-        let key = |key: &Option<Vec<u8>>, none: &str| {
-            key.as_ref().map_or(none.to_owned(), |key| key.escape_ascii().to_string())
+
+        let bucket = bucket.escape_ascii();
+        let format_key = |key: &Option<Vec<u8>>, fallback: &str| {
+            key.as_ref().map_or(fallback.to_owned(), |key| key.escape_ascii().to_string())
         };
         format!(
             "rows of bucket {bucket} from {} to {}",
-            key(&self.from, "the first"),
-            key(&self.until, "the last")
+            format_key(start_key, "the first"),
+            format_key(end_key, "the last")
         )
     }
 }
 
-/// Reads the state of an undamaged db.
-pub(crate) fn describe(run: &Context<'_>, dir: &DataDir) -> Result<Db, Failure> {
-    let pages = PageFile::open(&*run.disk, &dir.db)?;
-    let mut db = Db::default();
-    Salvage::of(run, dir, &pages).all(&mut |bucket, key, value| {
+/// Reads the state of an undamaged database.
+pub(crate) fn read_db_state(context: &Context<'_>, dir: &DataDir) -> Result<DbState, Failure> {
+    let pages = PageFile::open(&*context.disk, &dir.db)?;
+    let mut db = DbState::default();
+    RowSalvager::new(context, dir, &pages).visit_all(&mut |bucket, key, value| {
         if bucket != Bucket::Key.name() {
             db.add_row(bucket, key, value);
         }
@@ -164,97 +169,98 @@ pub(crate) fn describe(run: &Context<'_>, dir: &DataDir) -> Result<Db, Failure> 
     Ok(db)
 }
 
-/// Returns whether the member has recorded that its db is damaged.
-pub(super) fn has_damage_marker(run: &Context<'_>, dir: &DataDir) -> Result<bool, Failure> {
-    Ok(run.disk.metadata(&dir.damage_marker()).map_err(to_failure)?.is_some())
+/// Returns whether the member has recorded that its database is damaged.
+pub(super) fn has_damage_marker(context: &Context<'_>, dir: &DataDir) -> Result<bool, Failure> {
+    Ok(context.disk.metadata(&dir.damage_marker()).map_err(to_failure)?.is_some())
 }
 
-/// Checks the db. Returns `None` if it is missing or unreadable.
-pub(super) fn examine(
-    run: &mut Context<'_>,
+/// Checks the database and adds the findings to `plan`. Returns `None` if nothing can be salvaged.
+pub(super) fn check_db(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    plan: &mut Plan,
-) -> Result<Option<Db>, Failure> {
-    let missing = |what: &str| {
+    plan: &mut RepairPlan,
+) -> Result<Option<DbState>, Failure> {
+    let format_refusal = |problem: &str| {
         format!(
-            "{}: {what}, and the log cannot recreate the data. {BACKUP_ADVICE}",
+            "{}: {problem}, and the log cannot recreate the data. {BACKUP_ADVICE}",
             dir.db.display()
         )
     };
-    if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none_or(|file| file.len == 0) {
-        plan.damaged.push((dir.db.clone(), None, "the file is missing or empty".to_owned()));
-        plan.refused.push(missing("there is no database file"));
+
+    if context.disk.metadata(&dir.db).map_err(to_failure)?.is_none_or(|file| file.len == 0) {
+        plan.add_damage(dir.db.clone(), None, "the file is missing or empty".to_owned());
+        plan.refusals.push(format_refusal("there is no database file"));
         return Ok(None);
     }
-    let pages = PageFile::open(&*run.disk, &dir.db)?;
+
+    let pages = PageFile::open(&*context.disk, &dir.db)?;
     if pages.valid_metas().is_empty() {
-        plan.damaged.push((dir.db.clone(), Some(0), "neither meta page can be used".to_owned()));
-        plan.refused.push(missing(
+        plan.add_damage(dir.db.clone(), Some(0), "neither meta page can be used".to_owned());
+        plan.refusals.push(format_refusal(
             "without a meta page the current pages are unknown (etcdutl dump-db scan-keys still \
              shows rows)",
         ));
         return Ok(None);
     }
-    if has_damage_marker(run, dir)? {
-        plan.damaged.push((dir.db.clone(), None, "its member has recorded damage".to_owned()));
+
+    if has_damage_marker(context, dir)? {
+        plan.add_damage(dir.db.clone(), None, "its member has recorded damage".to_owned());
     }
-    if let Err(failure) = check_damage_marker(run, &dir.db) {
-        plan.refused.push(failure.message);
+    if let Err(failure) = check_damage_marker(context, &dir.db) {
+        plan.refusals.push(failure.message);
         return Ok(None);
     }
-    run.start_progress("checking every page of the database", &dir.db, 2);
-    let mut db = Db::default();
-    let mut salvage = Salvage::of(run, dir, &pages);
-    salvage.all(&mut |bucket, key, value| {
+
+    context.start_progress("checking every page of the database", &dir.db, 2);
+    let mut db = DbState::default();
+    let mut salvager = RowSalvager::new(context, dir, &pages);
+    salvager.visit_all(&mut |bucket, key, value| {
         if bucket != Bucket::Key.name() {
             db.add_row(bucket, key, value);
         }
         Ok(())
     })?;
-    if salvage.unreadable.is_empty() {
-        check_whole_tree(run, dir, &pages, plan)?;
-        if !plan.damaged.is_empty() {
-            plan.steps.push(Step::RebuildDb);
+
+    if salvager.unreadable_ranges.is_empty() {
+        check_whole_tree(context, dir, &pages, plan)?;
+        if !plan.damage.is_empty() {
+            plan.steps.push(RepairStep::RebuildDb);
         }
         return Ok(Some(db));
     }
-    for unreadable in &salvage.unreadable {
-        plan.damaged.push(damage(&pages, unreadable));
-        if unreadable.bucket.is_empty() {
-            plan.refused.push(missing("the page with the bucket names cannot be read"));
-        } else if unreadable.bucket == Bucket::Meta.name() {
-            plan.refused.push(missing("the database has lost its applied index"));
-        } else if unreadable.bucket == Bucket::Key.name() && unreadable.until.is_none() {
+
+    for range in &salvager.unreadable_ranges {
+        add_page_damage(plan, &pages, range.page, &range.reason);
+        if range.span.bucket.is_empty() {
+            plan.refusals.push(format_refusal("the page with the bucket names cannot be read"));
+        } else if range.span.bucket == Bucket::Meta.name() {
+            plan.refusals.push(format_refusal("the database has lost its applied index"));
+        } else if range.span.bucket == Bucket::Key.name() && range.span.end_key.is_none() {
             plan.warn(reused_revisions_warning(dir));
         }
-        plan.lost.push(unreadable.describe());
+        plan.losses.push(range.describe());
     }
-    let found = salvage.orphans(db.compacted)?;
-    if found > 0 {
-        plan.warnings
-            .push(format!("{found} rows of the lost part were recovered from unreferenced pages"));
+
+    let recovered_rows = salvager.recover_orphans(db.compact_revision)?;
+    if recovered_rows > 0 {
+        plan.warnings.push(format!(
+            "{recovered_rows} rows of the lost part were recovered from unreferenced pages"
+        ));
     }
-    plan.steps.push(Step::RebuildDb);
+    plan.steps.push(RepairStep::RebuildDb);
     Ok(Some(db))
 }
 
-/// Adds the faults that no single page reveals.
+/// Runs bbolt's consistency check, which finds damage that is not visible in any single page.
 fn check_whole_tree(
-    run: &Context<'_>,
+    context: &Context<'_>,
     dir: &DataDir,
     pages: &PageFile,
-    plan: &mut Plan,
+    plan: &mut RepairPlan,
 ) -> Result<(), Failure> {
-    let problems = open_member_db(run, &dir.db)?.check().map_err(to_failure)?;
+    let problems = open_member_db(context, &dir.db)?.check().map_err(to_failure)?;
     for problem in problems {
-        let unreadable = UnreadableRange {
-            bucket: Vec::new(),
-            page: problem.page,
-            why: problem.what,
-            from: None,
-            until: None,
-        };
-        plan.damaged.push(damage(pages, &unreadable));
+        add_page_damage(plan, pages, problem.page, &problem.what);
     }
     Ok(())
 }
@@ -269,102 +275,112 @@ pub(super) fn reused_revisions_warning(dir: &DataDir) -> String {
     )
 }
 
-fn damage(
-    pages: &PageFile,
-    unreadable: &UnreadableRange,
-) -> (std::path::PathBuf, Option<u64>, String) {
-    let offset = unreadable.page.saturating_mul(pages.page_size);
-    (pages.path.clone(), Some(offset), format!("page {}: {}", unreadable.page, unreadable.why))
+fn add_page_damage(plan: &mut RepairPlan, pages: &PageFile, page_id: u64, reason: &str) {
+    let offset = page_id.saturating_mul(pages.page_size);
+    plan.add_damage(pages.path.clone(), Some(offset), format!("page {page_id}: {reason}"));
 }
 
-/// Callback for a row: bucket, key, value.
-type Visit<'v> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), Failure> + 'v;
+/// A callback that receives the bucket name, key and value of a row.
+type RowVisitor<'v> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), Failure> + 'v;
 
-/// Traversal of all readable rows.
-struct Salvage<'p> {
+/// Visits all readable rows of a database, and records the ranges that cannot be read.
+struct RowSalvager<'p> {
     pages: &'p PageFile,
-    /// Reader with the checksums of the reachable pages, if the member has them.
+    /// A reader that knows the checksums of the reachable pages, if the member has saved them.
     checksums: Option<Reader>,
-    reached: BTreeSet<u64>,
-    unreadable: Vec<UnreadableRange>,
-    /// Rows of the bucket `key` on unreachable pages.
+    visited_pages: BTreeSet<u64>,
+    unreadable_ranges: Vec<UnreadableRange>,
+    /// Rows of the `key` bucket that were recovered from unreachable pages.
     orphans: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Depth of the leaves of the bucket `key`, which is the same for all.
+    /// The depth of the leaves in the `key` bucket. All leaves of a B+tree have the same depth.
     leaf_depth: Option<usize>,
-    /// Depth of each page that cannot be read.
+    /// The depth of each unreadable page, by page ID.
     unreadable_depths: BTreeMap<u64, usize>,
 }
 
-/// Part of a bucket that a page may contain.
-#[derive(Clone, Default)]
-struct Span {
+/// The range of keys that a page may contain, according to its parent.
+#[derive(Clone, Debug, Default)]
+struct KeySpan {
+    /// The bucket name, which is empty for the root tree.
     bucket: Vec<u8>,
-    from: Option<Vec<u8>>,
-    until: Option<Vec<u8>>,
+    /// The inclusive lower bound, if any.
+    start_key: Option<Vec<u8>>,
+    /// The exclusive upper bound, if any.
+    end_key: Option<Vec<u8>>,
 }
 
-impl Span {
-    fn holds(&self, key: &[u8]) -> bool {
-        self.from.as_ref().is_none_or(|from| from.as_slice() <= key)
-            && self.until.as_ref().is_none_or(|until| key < until.as_slice())
+impl KeySpan {
+    fn contains(&self, key: &[u8]) -> bool {
+        self.start_key.as_ref().is_none_or(|start_key| start_key.as_slice() <= key)
+            && self.end_key.as_ref().is_none_or(|end_key| key < end_key.as_slice())
     }
 }
 
-impl<'p> Salvage<'p> {
-    /// Returns a traversal of the member's own db. If the root is invalid, pages are not compared
-    /// with checksums, and the traversal reports the damage.
-    fn of(run: &Context<'_>, dir: &DataDir, pages: &'p PageFile) -> Salvage<'p> {
-        let checksums = open_member_db(run, &dir.db).ok();
-        Salvage {
+impl<'p> RowSalvager<'p> {
+    /// Creates a salvager for the member's database. If the root page is invalid, checksums are
+    /// not verified, and the traversal itself reports the damage.
+    fn new(context: &Context<'_>, dir: &DataDir, pages: &'p PageFile) -> RowSalvager<'p> {
+        let checksums = open_member_db(context, &dir.db).ok();
+        RowSalvager {
             pages,
             checksums,
-            reached: BTreeSet::new(),
-            unreadable: Vec::new(),
+            visited_pages: BTreeSet::new(),
+            unreadable_ranges: Vec::new(),
             orphans: Vec::new(),
             leaf_depth: None,
             unreadable_depths: BTreeMap::new(),
         }
     }
 
-    fn all(&mut self, visit: &mut Visit<'_>) -> Result<(), Failure> {
+    fn visit_all(&mut self, visit: &mut RowVisitor<'_>) -> Result<(), Failure> {
         let metas = self.pages.valid_metas();
         let Some(meta) = metas.first() else { return Ok(()) };
-        self.tree(meta.root, &Span::default(), 0, visit)
+        self.visit_tree(meta.root, &KeySpan::default(), 0, visit)
     }
 
-    fn add_unreadable(&mut self, span: &Span, page: u64, why: impl Into<String>) {
-        let Span { bucket, from, until } = span.clone();
-        self.unreadable.push(UnreadableRange { bucket, page, why: why.into(), from, until });
+    fn add_unreadable(&mut self, span: &KeySpan, page: u64, reason: impl Into<String>) {
+        self.unreadable_ranges.push(UnreadableRange {
+            span: span.clone(),
+            page,
+            reason: reason.into(),
+        });
     }
 
-    fn tree(
+    fn visit_tree(
         &mut self,
         id: u64,
-        span: &Span,
+        span: &KeySpan,
         depth: usize,
-        visit: &mut Visit<'_>,
+        visit: &mut RowVisitor<'_>,
     ) -> Result<(), Failure> {
         let node = match self.pages.node(id)? {
             _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
-            Ok(_) if !self.reached.insert(id) => Err(anyhow!("reached twice")),
-            Ok(node) => self.verified(id, node),
-            Err(why) => Err(why.into()),
+            Ok(node) => {
+                let is_first_visit = self.visited_pages.insert(id);
+                if is_first_visit {
+                    self.verify_checksum(id, node)
+                } else {
+                    Err(anyhow!("reached twice"))
+                }
+            }
+            Err(reason) => Err(reason.into()),
         };
         let node = match node {
             Ok(node) => node,
-            Err(why) => {
+            Err(reason) => {
                 self.unreadable_depths.insert(id, depth);
-                self.add_unreadable(span, id, why.to_string());
+                self.add_unreadable(span, id, reason.to_string());
                 return Ok(());
             }
         };
-        self.reached.extend(id..=id + u64::from(node.header.overflow));
+
+        self.visited_pages.extend(id..=id + u64::from(node.header.overflow));
         if node.header.flags == LEAF && span.bucket == Bucket::Key.name() {
             self.leaf_depth = Some(depth);
         }
         match (node.header.flags, node.fault()) {
-            (LEAF, fault) => self.leaf(id, &node, fault, span, visit),
-            (BRANCH, None) => self.branch(id, &node, span, depth, visit),
+            (LEAF, fault) => self.visit_leaf(id, &node, fault, span, visit),
+            (BRANCH, None) => self.visit_branch(id, &node, span, depth, visit),
             (_, fault) => {
                 self.add_unreadable(
                     span,
@@ -376,30 +392,31 @@ impl<'p> Salvage<'p> {
         }
     }
 
-    /// Returns the page, or the fault if its checksum is wrong.
-    fn verified(&self, id: u64, node: Node) -> anyhow::Result<Node> {
+    /// Returns `node` unchanged, or an error if it does not match its checksum.
+    fn verify_checksum(&self, id: u64, node: Node) -> anyhow::Result<Node> {
         match self.checksums.as_ref().and_then(|checksums| checksums.check_pages(id, &node.bytes)) {
             None => Ok(node),
-            Some(why) => Err(anyhow!(why)),
+            Some(reason) => Err(anyhow!(reason)),
         }
     }
 
-    fn branch(
+    fn visit_branch(
         &mut self,
         id: u64,
         node: &Node,
-        span: &Span,
+        span: &KeySpan,
         depth: usize,
-        visit: &mut Visit<'_>,
+        visit: &mut RowVisitor<'_>,
     ) -> Result<(), Failure> {
         let count = usize::from(node.header.count);
         for i in 0..count {
             let Some((key, child)) = node.child(i) else { continue };
-            // In bbolt, the first child may have keys below its own.
-            let from = if i == 0 { span.from.clone() } else { Some(key.to_vec()) };
-            let next = node.child(i + 1).filter(|_| i + 1 < count);
-            let until = next.map_or_else(|| span.until.clone(), |(key, _)| Some(key.to_vec()));
-            if !span.holds(key) && i > 0 {
+            // In bbolt, the first child may contain keys that are less than its separator key.
+            let start_key = if i == 0 { span.start_key.clone() } else { Some(key.to_vec()) };
+            let next_child = node.child(i + 1).filter(|_| i + 1 < count);
+            let end_key =
+                next_child.map_or_else(|| span.end_key.clone(), |(key, _)| Some(key.to_vec()));
+            if !span.contains(key) && i > 0 {
                 self.add_unreadable(
                     span,
                     id,
@@ -407,99 +424,116 @@ impl<'p> Salvage<'p> {
                 );
                 continue;
             }
-            let part = Span { bucket: span.bucket.clone(), from, until };
-            self.tree(child, &part, depth + 1, visit)?;
+
+            let child_span = KeySpan { bucket: span.bucket.clone(), start_key, end_key };
+            self.visit_tree(child, &child_span, depth + 1, visit)?;
         }
         Ok(())
     }
 
-    fn leaf(
+    fn visit_leaf(
         &mut self,
         id: u64,
         node: &Node,
         fault: Option<String>,
-        span: &Span,
-        visit: &mut Visit<'_>,
+        span: &KeySpan,
+        visit: &mut RowVisitor<'_>,
     ) -> Result<(), Failure> {
-        // Values have no checksum of their own. If one row of a page is invalid, no other row can
-        // be trusted.
-        if let Some(why) = fault.or_else(|| leaf_fault(node, span)) {
-            self.add_unreadable(span, id, why);
+        // Values have no checksum of their own, so one invalid row makes the whole page suspect.
+        if let Some(reason) = fault.or_else(|| find_leaf_fault(node, span)) {
+            self.add_unreadable(span, id, reason);
             return Ok(());
         }
+
         for row in (0..usize::from(node.header.count)).filter_map(|i| node.row(i)) {
             if !row.is_bucket {
                 visit(&span.bucket, row.key, row.value)?;
                 continue;
             }
-            let inner = Span { bucket: row.key.to_vec(), ..Span::default() };
+            let bucket_span = KeySpan { bucket: row.key.to_vec(), ..KeySpan::default() };
             match row.bucket() {
-                Some(BucketValue::Root { page, .. }) => self.tree(page, &inner, 0, visit)?,
+                Some(BucketValue::Root { page, .. }) => {
+                    self.visit_tree(page, &bucket_span, 0, visit)?
+                }
                 Some(BucketValue::Inline { page, .. }) => match Node::inline(page) {
-                    Some(inline) => {
-                        let fault = inline.fault();
-                        self.leaf(id, &inline, fault, &inner, visit)?;
+                    Some(inline_node) => {
+                        let fault = inline_node.fault();
+                        self.visit_leaf(id, &inline_node, fault, &bucket_span, visit)?;
                     }
-                    None => self.add_unreadable(&inner, id, "an inline bucket without a page"),
+                    None => {
+                        self.add_unreadable(&bucket_span, id, "an inline bucket without a page")
+                    }
                 },
-                None => self.add_unreadable(&inner, id, "a bucket without a header"),
+                None => self.add_unreadable(&bucket_span, id, "a bucket without a header"),
             }
         }
         Ok(())
     }
 
-    /// Searches unreachable leaves for rows of the lost parts of the bucket `key`, and returns
-    /// their number.
+    /// Searches unreachable leaves for rows in the lost ranges of the `key` bucket. Stores them
+    /// in `orphans` and returns how many were found.
     ///
-    /// Checksums tell which leaves are in use. Without them, a leaf may be a free one. Then only
-    /// parts that end before the newest rows count, because newer rows may never have been committed.
-    /// Only revisions above the last compaction count then, because others may have been deleted.
-    fn orphans(&mut self, compacted: i64) -> Result<usize, Failure> {
-        let key = Bucket::Key.name();
-        let mut ids = 2..self.pages.high_water();
-        let checksums =
-            self.checksums.as_ref().filter(|it| ids.clone().any(|id| it.has_checksum(id)));
-        let compacted = if checksums.is_some() { 0 } else { compacted };
-        // No leaf in use lies below a leaf, but a client's value in it may look like one.
-        let is_leaf =
-            |page| self.leaf_depth.is_some_and(|it| self.unreadable_depths.get(&page) == Some(&it));
-        let lost: Vec<Span> = self
-            .unreadable
+    /// Checksums show which leaves are in use. Without them, a leaf may be a free page with stale
+    /// contents, so two restrictions apply. A range without an upper bound is skipped, because
+    /// its newest rows may never have been committed. Revisions up to the last compaction are
+    /// skipped too, because they may have been deleted.
+    fn recover_orphans(&mut self, compact_revision: i64) -> Result<usize, Failure> {
+        let key_bucket = Bucket::Key.name();
+        let mut page_ids = 2..self.pages.high_water();
+        let checksums = self
+            .checksums
+            .as_ref()
+            .filter(|reader| page_ids.clone().any(|id| reader.has_checksum(id)));
+        let revision_floor = if checksums.is_some() { 0 } else { compact_revision };
+
+        // A damaged leaf has no children to recover. Searching for them could only turn up
+        // a client's value that happens to look like a leaf.
+        let is_leaf = |page| {
+            self.leaf_depth.is_some_and(|depth| self.unreadable_depths.get(&page) == Some(&depth))
+        };
+        let is_recoverable = |range: &UnreadableRange| {
+            if checksums.is_some() { !is_leaf(range.page) } else { range.span.end_key.is_some() }
+        };
+        let lost_spans: Vec<&KeySpan> = self
+            .unreadable_ranges
             .iter()
-            .filter(|it| it.bucket == key)
-            .filter(|it| if checksums.is_some() { !is_leaf(it.page) } else { it.until.is_some() })
-            .map(|unreadable| Span {
-                bucket: unreadable.bucket.clone(),
-                from: unreadable.from.clone(),
-                until: unreadable.until.clone(),
-            })
+            .filter(|range| range.span.bucket == key_bucket && is_recoverable(range))
+            .map(|range| &range.span)
             .collect();
-        if lost.is_empty() {
+        if lost_spans.is_empty() {
             return Ok(0);
         }
+
         let mut rows = BTreeMap::new();
-        let may_be_lost = |id: &u64| {
-            (!self.reached.contains(id) || self.unreadable_depths.contains_key(id))
-                && checksums.is_none_or(|it| it.has_checksum(*id))
+        let may_be_orphan = |id: &u64| {
+            (!self.visited_pages.contains(id) || self.unreadable_depths.contains_key(id))
+                && checksums.is_none_or(|reader| reader.has_checksum(*id))
         };
-        while let Some(id) = ids.find(may_be_lost) {
+        while let Some(id) = page_ids.find(may_be_orphan) {
             let Ok(node) = self.pages.node(id)? else { continue };
             let first_page = &node.bytes[..self.pages.page_size as usize];
-            if checksums.is_some_and(|it| {
-                it.check_pages(id, first_page).is_none() || node.fills_its_pages(first_page.len())
-            }) {
-                // The further pages of a long value may look like leaves.
-                ids.start += u64::from(node.header.overflow);
+            let has_trusted_overflow_count = checksums.is_some_and(|reader| {
+                reader.check_pages(id, first_page).is_none()
+                    || node.fills_its_pages(first_page.len())
+            });
+            if has_trusted_overflow_count {
+                // Skip the overflow pages, because part of a large value may look like a leaf.
+                page_ids.start += u64::from(node.header.overflow);
             }
-            let Ok(node) = self.verified(id, node) else { continue };
+
+            let Ok(node) = self.verify_checksum(id, node) else { continue };
             if node.header.flags != LEAF || node.fault().is_some() {
                 continue;
             }
-            let all = (0..usize::from(node.header.count)).filter_map(|i| node.row(i));
-            for row in all.filter(|row| !row.is_bucket) {
-                let is_new = decode_revision(row.key).is_ok_and(|(at, _)| at.main > compacted);
-                let is_lost = lost.iter().any(|span| span.holds(row.key));
-                if is_new && is_lost && row_fault(key, row.key, row.value).is_none() {
+            let leaf_rows = (0..usize::from(node.header.count)).filter_map(|i| node.row(i));
+            for row in leaf_rows.filter(|row| !row.is_bucket) {
+                let is_above_floor = decode_revision(row.key)
+                    .is_ok_and(|(revision, _)| revision.main > revision_floor);
+                let is_lost = lost_spans.iter().any(|span| span.contains(row.key));
+                if is_above_floor
+                    && is_lost
+                    && find_row_fault(key_bucket, row.key, row.value).is_none()
+                {
                     rows.insert(row.key.to_vec(), row.value.to_vec());
                 }
             }
@@ -509,26 +543,26 @@ impl<'p> Salvage<'p> {
     }
 }
 
-/// Returns the first fault in the rows of a leaf.
-fn leaf_fault(node: &Node, span: &Span) -> Option<String> {
+/// Describes the first invalid row in a leaf, if there is one.
+fn find_leaf_fault(node: &Node, span: &KeySpan) -> Option<String> {
     (0..usize::from(node.header.count)).find_map(|i| {
         let row = node.row(i)?;
-        if !span.holds(row.key) {
+        if !span.contains(row.key) {
             return Some(format!("element {i} is outside the key range of the page"));
         }
         // In etcd the root has only buckets, and buckets have only rows.
         if row.is_bucket != span.bucket.is_empty() {
             return Some(format!("element {i} does not belong on this page"));
         }
-        let fault = row_fault(&span.bucket, row.key, row.value).filter(|_| !row.is_bucket)?;
+        let fault = find_row_fault(&span.bucket, row.key, row.value).filter(|_| !row.is_bucket)?;
         Some(format!("row {}: {fault}", row.key.escape_ascii()))
     })
 }
 
-/// Returns the fault of a row, as far as its bytes show one.
-fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
+/// Describes what is wrong with a row, as far as that can be determined from its bytes.
+fn find_row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
     if bucket == Bucket::Key.name() {
-        let Ok((revision, tombstone)) = decode_revision(key) else {
+        let Ok((revision, is_tombstone)) = decode_revision(key) else {
             return Some("not a revision".to_owned());
         };
         // A row that only advances the revision has an empty value (disk.md 8.1).
@@ -538,12 +572,13 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
         let Some(kv) = KeyValueRef::decode(value) else {
             return Some("the value is not a key-value pair".to_owned());
         };
-        let fits = tombstone || kv.mod_revision == revision.main;
-        return (!fits).then(|| format!("the value belongs to revision {}", kv.mod_revision));
+        let is_valid = is_tombstone || kv.mod_revision == revision.main;
+        return (!is_valid).then(|| format!("the value belongs to revision {}", kv.mod_revision));
     }
+
     let is_json = || serde_json::from_slice::<serde_json::Value>(value).is_ok();
-    let fits = match bucket {
-        b if b == Bucket::Meta.name() => match key {
+    let is_valid = match bucket {
+        name if name == Bucket::Meta.name() => match key {
             meta::CONSISTENT_INDEX | meta::TERM => value.len() == 8,
             meta::CONF_STATE => parse_conf_state(value).is_some(),
             meta::SCHEDULED_COMPACT_REV | meta::FINISHED_COMPACT_REV => {
@@ -551,68 +586,73 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
             }
             _ => true,
         },
-        b if b == Bucket::Lease.name() => {
+        name if name == Bucket::Lease.name() => {
             leasepb::Lease::decode(value).is_ok_and(|lease| key == lease.id.to_be_bytes())
         }
-        b if b == Bucket::AuthUsers.name() => {
+        name if name == Bucket::AuthUsers.name() => {
             mainstay_proto::lenient::decode::<authpb::User>(value.to_vec().into())
                 .is_ok_and(|user| user.name == key)
         }
-        b if b == Bucket::AuthRoles.name() => {
+        name if name == Bucket::AuthRoles.name() => {
             mainstay_proto::lenient::decode::<authpb::Role>(value.to_vec().into())
                 .is_ok_and(|role| role.name == key)
         }
-        b if b == Bucket::Members.name() => is_json(),
+        name if name == Bucket::Members.name() => is_json(),
         _ => true,
     };
-    (!fits).then(|| "the value cannot be read".to_owned())
+    (!is_valid).then(|| "the value cannot be read".to_owned())
 }
 
-/// Writes a new db to `to`, with every readable row of the damaged one.
+/// Writes every readable row of the damaged database to a new database at `target_path`.
 pub(super) fn rebuild(
-    run: &Context<'_>,
+    context: &Context<'_>,
     dir: &DataDir,
-    to: &std::path::Path,
+    target_path: &std::path::Path,
 ) -> Result<(), Failure> {
-    run.start_progress("rewriting every intact row", &dir.db, 2);
-    let pages = PageFile::open(&*run.disk, &dir.db)?;
+    context.start_progress("rewriting every intact row", &dir.db, 2);
+    let pages = PageFile::open(&*context.disk, &dir.db)?;
     let page_size = pages.page_size as usize;
     let options = Options { page_size, no_sync: true };
-    let mut bolt = Bolt::open(&*run.disk, to, options).map_err(to_failure)?;
+    let mut bolt = Bolt::open(&*context.disk, target_path, options).map_err(to_failure)?;
+
     let mut batch = WriteBatch::new();
     for bucket in Bucket::ALL {
         batch.create_bucket(bucket.name());
     }
-    let mut bytes = 0;
-    let mut seen = BTreeSet::new();
-    let mut put = |bucket: &[u8], key: &[u8], value: &[u8]| -> Result<(), Failure> {
-        if seen.insert(bucket.to_vec()) {
+
+    let mut batch_bytes = 0;
+    let mut created_buckets = BTreeSet::new();
+    let mut write_row = |bucket: &[u8], key: &[u8], value: &[u8]| -> Result<(), Failure> {
+        if created_buckets.insert(bucket.to_vec()) {
             batch.create_bucket(bucket);
         }
-        bytes += key.len() + value.len();
+        batch_bytes += key.len() + value.len();
         batch.put(bucket, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        if batch.len() >= ROWS || bytes >= BYTES {
+        if batch.len() >= BATCH_ROWS_MAX || batch_bytes >= BATCH_BYTES_MAX {
             bolt.commit(std::mem::take(&mut batch)).map_err(to_failure)?;
-            bytes = 0;
+            batch_bytes = 0;
         }
         Ok(())
     };
-    let mut db = Db::default();
-    let mut salvage = Salvage::of(run, dir, &pages);
-    salvage.all(&mut |bucket, key, value| {
+
+    let mut db = DbState::default();
+    let mut salvager = RowSalvager::new(context, dir, &pages);
+    salvager.visit_all(&mut |bucket, key, value| {
         if bucket == Bucket::Meta.name() {
             db.add_row(bucket, key, value);
         }
-        put(bucket, key, value)
+        write_row(bucket, key, value)
     })?;
-    salvage.orphans(db.compacted)?;
-    for (key, value) in &salvage.orphans {
-        put(Bucket::Key.name(), key, value)?;
+    salvager.recover_orphans(db.compact_revision)?;
+    for (key, value) in &salvager.orphans {
+        write_row(Bucket::Key.name(), key, value)?;
     }
+
     bolt.commit(batch).map_err(to_failure)?;
     bolt.sync().map_err(to_failure)?;
     drop(bolt);
-    match open_db(run, to)?.check().map_err(to_failure)?.first() {
+
+    match open_db(context, target_path)?.check().map_err(to_failure)?.first() {
         None => Ok(()),
         Some(problem) => Err(to_failure(format!(
             "the new database is inconsistent: page {}: {}",

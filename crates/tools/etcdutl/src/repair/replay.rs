@@ -11,7 +11,7 @@ use mainstay_backend::{Backend, OpenOptions};
 use mainstay_env::OpenMode;
 use mainstay_types::Index;
 
-use super::db::{Db, has_damage_marker};
+use super::db::{DbState, has_damage_marker};
 use super::wal::read_continuation;
 use crate::data_dir::{DataDir, path_error, to_failure};
 use crate::{Context, Failure};
@@ -20,64 +20,75 @@ use crate::{Context, Failure};
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// An earlier state of the database.
-pub(super) enum EarlierState {
+pub(super) enum EarlierDbState {
     /// The commit before the newest one.
     PreviousCommit(Reader),
     /// The state before the first entry.
     Empty,
 }
 
-/// An intact earlier state, and what it contains.
-pub(super) struct Candidate {
-    pub(super) state: EarlierState,
-    pub(super) db: Db,
-    /// False if no checksums prove that later commits have left its pages alone.
+/// An intact earlier state to which the database could be rolled back.
+pub(super) struct RollbackCandidate {
+    pub(super) state: EarlierDbState,
+    pub(super) db: DbState,
+    /// Whether the pages are known not to have been overwritten by a later commit.
     pub(super) is_verified: bool,
 }
 
-/// Returns the earlier state from which the log reaches furthest, if that is at least as far as
-/// from `salvaged`, the readable rows of the newest commit.
+/// Returns the earlier state from which the log can be replayed the furthest. It must get at least
+/// as far as a replay from `salvaged_db`, which consists of the newest commit's readable rows.
 pub(super) fn find_earlier_state(
-    run: &Context<'_>,
+    context: &Context<'_>,
     dir: &DataDir,
-    salvaged: Option<&Db>,
-) -> Result<Option<Candidate>, Failure> {
-    let required = match salvaged {
-        Some(db) => read_continuation(run, dir, db)?.last_index(),
+    salvaged_db: Option<&DbState>,
+) -> Result<Option<RollbackCandidate>, Failure> {
+    let required_index = match salvaged_db {
+        Some(db) => read_continuation(context, dir, db)?.last_index(),
         None => Index(0),
     };
-    let empty = Candidate { state: EarlierState::Empty, db: Db::default(), is_verified: true };
-    let previous = match read_previous_commit(run, dir) {
-        Err(bolt::Error::Damaged { .. } | bolt::Error::NotBolt { .. }) => None,
-        previous => previous.map_err(to_failure)?,
-    };
-    // Recorded damage that no checksum locates may be in the previous commit too.
-    let has_recorded_damage = has_damage_marker(run, dir)?;
-    let previous = previous.filter(|commit| commit.is_verified || !has_recorded_damage);
 
-    let mut usable = Vec::new();
-    for candidate in [empty].into_iter().chain(previous) {
-        let log = read_continuation(run, dir, &candidate.db)?;
-        if log.check().is_ok() && log.last_index() >= required {
-            usable.push((log.last_index(), candidate));
+    let empty_candidate = RollbackCandidate {
+        state: EarlierDbState::Empty,
+        db: DbState::default(),
+        is_verified: true,
+    };
+    let previous_commit = match read_previous_commit(context, dir) {
+        Err(bolt::Error::Damaged { .. } | bolt::Error::NotBolt { .. }) => None,
+        result => result.map_err(to_failure)?,
+    };
+    // If the member recorded damage that no checksum locates, the previous commit may have it too.
+    let has_recorded_damage = has_damage_marker(context, dir)?;
+    let previous_commit =
+        previous_commit.filter(|commit| commit.is_verified || !has_recorded_damage);
+
+    let mut usable_candidates = Vec::new();
+    for candidate in [empty_candidate].into_iter().chain(previous_commit) {
+        let log = read_continuation(context, dir, &candidate.db)?;
+        if log.check().is_ok() && log.last_index() >= required_index {
+            usable_candidates.push((log.last_index(), candidate));
         }
     }
-    // Among equals, the last one wins, which has less to replay.
-    let best = usable.into_iter().max_by_key(|(last, candidate)| (*last, candidate.is_verified));
-    Ok(best.map(|(_, candidate)| candidate))
+
+    // `max_by_key` breaks ties in favor of the last candidate, which has less to replay.
+    let best_candidate = usable_candidates
+        .into_iter()
+        .max_by_key(|(last_index, candidate)| (*last_index, candidate.is_verified));
+    Ok(best_candidate.map(|(_, candidate)| candidate))
 }
 
 /// Returns the previous commit if all of its pages and rows are intact.
 fn read_previous_commit(
-    run: &Context<'_>,
+    context: &Context<'_>,
     dir: &DataDir,
-) -> Result<Option<Candidate>, bolt::Error> {
-    if matches!(run.disk.metadata(&dir.db), Ok(None)) {
+) -> Result<Option<RollbackCandidate>, bolt::Error> {
+    if matches!(context.disk.metadata(&dir.db), Ok(None)) {
         return Ok(None);
     }
-    run.start_progress("checking the previous commit of the database", &dir.db, 2);
-    let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &dir.checksums());
-    let Some((reader, checksums)) = Reader::open_previous(&*run.disk, &dir.db, checksums.as_ref())?
+
+    context.start_progress("checking the previous commit of the database", &dir.db, 2);
+    let checksums = ChecksumLocation::open_existing(Arc::clone(&context.disk), &dir.checksums());
+    let Some((reader, checksum_state)) =
+        Reader::open_previous(&*context.disk, &dir.db, checksums.as_ref())?
     else {
         return Ok(None);
     };
@@ -85,22 +96,30 @@ fn read_previous_commit(
         return Ok(None);
     }
 
-    let is_verified = checksums == ChecksumState::Valid;
-    let db = Db::read_intact(&reader)?;
-    Ok(db.map(|db| Candidate { state: EarlierState::PreviousCommit(reader), db, is_verified }))
+    let is_verified = checksum_state == ChecksumState::Valid;
+    let db = DbState::read_intact(&reader)?;
+    Ok(db.map(|db| RollbackCandidate {
+        state: EarlierDbState::PreviousCommit(reader),
+        db,
+        is_verified,
+    }))
 }
 
-impl EarlierState {
+impl EarlierDbState {
     /// Writes the state to the new file `path`, and syncs it.
-    pub(super) fn write(&self, run: &Context<'_>, path: &Path) -> Result<(), Failure> {
-        let EarlierState::PreviousCommit(reader) = self else {
-            let disk = Arc::clone(&run.disk);
-            let backend = Backend::open(disk, path, OpenOptions::default(), &mut |_, _, _| {});
-            return backend.map(drop).map_err(to_failure);
+    pub(super) fn write(&self, context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+        let EarlierDbState::PreviousCommit(reader) = self else {
+            let disk = Arc::clone(&context.disk);
+            // Opening a file that does not exist creates an empty database.
+            Backend::open(disk, path, OpenOptions::default(), &mut |_, _, _| {})
+                .map_err(to_failure)?;
+            return Ok(());
         };
 
-        let file = run.disk.open(path, OpenMode::CreateNew);
-        let file = file.map_err(|error| path_error("create", path, &error))?;
+        let file = context
+            .disk
+            .open(path, OpenMode::CreateNew)
+            .map_err(|error| path_error("create", path, &error))?;
         let image = reader.file_image();
         let mut chunk = vec![0; CHUNK_BYTES];
         for offset in (0..image.len()).step_by(CHUNK_BYTES) {

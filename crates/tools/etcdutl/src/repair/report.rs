@@ -1,77 +1,93 @@
-//! Output of `repair` in each form.
+//! Prints the report of `repair` in each output format.
 
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
 
-use super::Plan;
+use super::{Damage, RepairPlan};
 use crate::context::OutputFormat;
 use crate::{Context, Failure};
 
 /// Prints the damage, and the steps that are or would be executed. JSON is printed at the end, as
 /// one object.
-pub(super) fn print_plan(run: &mut Context<'_>, plan: &Plan, apply: bool) {
-    let lines = lines(plan, apply);
-    match run.format {
+pub(super) fn print_plan(context: &mut Context<'_>, plan: &RepairPlan, should_apply: bool) {
+    let findings = collect_findings(plan, should_apply);
+    match context.format {
         OutputFormat::Json => {}
         OutputFormat::Table => {
-            let row = |(kind, what): &(&str, String)| vec![(*kind).to_owned(), what.clone()];
-            let rows: Vec<Vec<String>> = lines.iter().map(row).collect();
-            run.print_line(&table(&["FINDING", "WHAT"], &rows));
+            let to_row = |(kind, description): &(&str, String)| {
+                vec![(*kind).to_owned(), description.clone()]
+            };
+            let rows: Vec<Vec<String>> = findings.iter().map(to_row).collect();
+            context.print_line(&table(&["FINDING", "WHAT"], &rows));
         }
-        _ if plan.is_undamaged() && run.format == OutputFormat::Simple => {
-            run.print_line("nothing is damaged")
+        _ if plan.is_undamaged() && context.format == OutputFormat::Simple => {
+            context.print_line("nothing is damaged")
         }
-        _ => lines.iter().for_each(|(kind, what)| run.print_finding(kind, what)),
+        _ => {
+            for (kind, description) in &findings {
+                context.print_finding(kind, description);
+            }
+        }
     }
 }
 
 /// Prints the result of the repair, or the whole report in JSON.
-pub(super) fn print_result(run: &mut Context<'_>, plan: &Plan, done: &Result<(), Failure>) {
-    let repaired = done.is_ok() && !plan.is_undamaged();
-    if run.format != OutputFormat::Json {
-        if repaired {
-            run.print_line("repaired");
+pub(super) fn print_result(
+    context: &mut Context<'_>,
+    plan: &RepairPlan,
+    result: &Result<(), Failure>,
+) {
+    let is_repaired = result.is_ok() && !plan.is_undamaged();
+    if context.format != OutputFormat::Json {
+        if is_repaired {
+            context.print_line("repaired");
         }
         return;
     }
-    let texts = |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
-    let steps: Vec<String> = plan.steps.iter().map(super::Step::describe).collect();
-    let damaged = plan.damaged.iter().map(|(file, offset, what)| {
-        let location = Object::default().text("path", &file.display().to_string());
-        let location =
-            offset.iter().fold(location, |location, offset| location.number("offset", *offset));
-        location.text("what", what).end()
-    });
+
+    let to_json_list =
+        |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
+    let steps: Vec<String> = plan.steps.iter().map(super::RepairStep::describe).collect();
     let mut object = Object::default()
-        .with("damaged", Json::List(damaged.collect()))
-        .with("refused", texts(&plan.refused))
-        .with("steps", texts(&steps))
-        .with("lost", texts(&plan.lost))
-        .with("warnings", texts(&plan.warnings))
-        .with("repaired", Json::Bool(repaired));
-    if let Some(kept) = &plan.originals_dir {
-        object = object.text("kept", &kept.display().to_string());
+        .with("damaged", Json::List(plan.damage.iter().map(damage_to_json).collect()))
+        .with("refused", to_json_list(&plan.refusals))
+        .with("steps", to_json_list(&steps))
+        .with("lost", to_json_list(&plan.losses))
+        .with("warnings", to_json_list(&plan.warnings))
+        .with("repaired", Json::Bool(is_repaired));
+    if let Some(originals_dir) = &plan.originals_dir {
+        object = object.text("kept", &originals_dir.display().to_string());
     }
-    run.print_line(&object.end().line());
+    context.print_line(&object.end().line());
 }
 
-/// Returns all findings, each with its kind.
-fn lines(plan: &Plan, apply: bool) -> Vec<(&'static str, String)> {
-    let mut lines = Vec::new();
-    for (file, offset, what) in &plan.damaged {
-        let at = offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
-        lines.push(("damaged", format!("{}{at}: {what}", file.display())));
+fn damage_to_json(damage: &Damage) -> Json {
+    let mut object = Object::default().text("path", &damage.path.display().to_string());
+    if let Some(offset) = damage.offset {
+        object = object.number("offset", offset);
     }
-    lines.extend(plan.refused.iter().map(|what| ("refused", what.clone())));
-    if plan.is_undamaged() || !plan.refused.is_empty() {
-        return lines;
+    object.text("what", &damage.description).end()
+}
+
+/// Returns the lines of the report as pairs of a label and a description.
+fn collect_findings(plan: &RepairPlan, should_apply: bool) -> Vec<(&'static str, String)> {
+    let mut findings = Vec::new();
+    for Damage { path, offset, description } in &plan.damage {
+        let location = offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
+        findings.push(("damaged", format!("{}{location}: {description}", path.display())));
     }
-    let word = if apply { "step" } else { "would" };
-    lines.extend(plan.steps.iter().map(|step| (word, step.describe())));
-    match plan.lost.is_empty() {
-        true => lines.push(("lost", "nothing".to_owned())),
-        false => lines.extend(plan.lost.iter().map(|what| ("lost", what.clone()))),
+    findings.extend(plan.refusals.iter().map(|description| ("refused", description.clone())));
+    if plan.is_undamaged() || !plan.refusals.is_empty() {
+        return findings;
     }
-    lines.extend(plan.warnings.iter().map(|what| ("warning", what.clone())));
-    lines
+
+    let step_label = if should_apply { "step" } else { "would" };
+    findings.extend(plan.steps.iter().map(|step| (step_label, step.describe())));
+    if plan.losses.is_empty() {
+        findings.push(("lost", "nothing".to_owned()));
+    } else {
+        findings.extend(plan.losses.iter().map(|description| ("lost", description.clone())));
+    }
+    findings.extend(plan.warnings.iter().map(|description| ("warning", description.clone())));
+    findings
 }

@@ -7,65 +7,69 @@ use mainstay_types::{Index, MemberId, Term, Version};
 use mainstay_wal::continuation::{Continuation, DbPosition};
 use mainstay_wal::{NewLog, snap};
 
-use super::db::{Db, reused_revisions_warning};
-use super::{Plan, Step, restore_advice};
+use super::db::{DbState, reused_revisions_warning};
+use super::{RepairPlan, RepairStep, restore_advice};
 use crate::data_dir::{DataDir, to_failure};
 use crate::{Context, Failure};
 
-/// First version whose db contains the membership.
-const MEMBERS_IN_DB: Version = Version::major_minor(3, 6);
+/// The first version in which the database is the authoritative source of the membership.
+const MEMBERS_IN_DB_SINCE: Version = Version::major_minor(3, 6);
 
 /// The files that replace a damaged log.
-pub(super) struct Restart {
+pub(super) struct LogRestart {
     pub(super) log: NewLog,
     /// Content of the `.snap` file at which the log starts.
     pub(super) snapshot: Snapshot,
     /// Whether other voters may rely on entries or a vote that the new log lacks.
-    pub(super) has_lost_promises: bool,
+    pub(super) has_lost_acknowledged_state: bool,
 }
 
-/// Reads what the log adds to a database.
+/// Reads the part of the log that follows the database's applied index.
 pub(super) fn read_continuation(
-    run: &Context<'_>,
+    context: &Context<'_>,
     dir: &DataDir,
-    db: &Db,
+    db: &DbState,
 ) -> Result<Continuation, Failure> {
-    run.start_progress("reading the log", &dir.wal, 1);
-    let (index, term) = db.applied;
-    let position =
-        DbPosition { index: Index(index), term: Term(term), is_only_voter: db.voters() == 1 };
-    Continuation::read(&*run.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
+    context.start_progress("reading the log", &dir.wal, 1);
+    let position = DbPosition {
+        index: Index(db.applied_index),
+        term: Term(db.applied_term),
+        is_only_voter: db.voter_count() == 1,
+    };
+    Continuation::read(&*context.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
 }
 
-/// Adds the restart of the log to the plan, or the reason why it is impossible.
-pub(super) fn restart(
-    run: &mut Context<'_>,
+/// Adds a step that restarts the log to the plan, or a refusal if that is impossible.
+pub(super) fn plan_restart(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    db: &Db,
-    plan: &mut Plan,
+    db: &DbState,
+    plan: &mut RepairPlan,
 ) -> Result<(), Failure> {
-    let continuation = read_continuation(run, dir, db)?;
-    let restart = membership(run, dir, db, db.applied.0)?
+    let continuation = read_continuation(context, dir, db)?;
+    let restart = read_membership(context, dir, db, db.applied_index)?
         .and_then(|membership| build_restart(&continuation, &membership));
     let restart = match restart {
         Ok(restart) => restart,
         Err(reason) => {
-            plan.refused.push(format!("{reason}. {}", restore_advice(dir)));
+            plan.refusals.push(format!("{reason}. {}", restore_advice(dir)));
             return Ok(());
         }
     };
 
     if let Some(loss) = continuation.loss() {
-        let applied = restart.log.mark.index;
-        plan.lost.push(format!("{loss}; the database contains everything up to index {applied}"));
-        plan.warn(if restart.has_lost_promises {
+        let applied_index = restart.log.mark.index;
+        plan.losses
+            .push(format!("{loss}; the database contains everything up to index {applied_index}"));
+        plan.warn(if restart.has_lost_acknowledged_state {
             "this member will not vote until a leader has sent it the lost entries. If the other \
              members cannot elect one, run etcdutl recover on the remaining directories"
                 .to_owned()
         } else {
             reused_revisions_warning(dir)
         });
-        if !restart.has_lost_promises && !restart.snapshot.conf_state.learners.is_empty() {
+        if !restart.has_lost_acknowledged_state && !restart.snapshot.conf_state.learners.is_empty()
+        {
             plan.warn(
                 "the learners may have the lost entries, which this member will contradict. Stop \
                  them and keep their directories, then remove them and add them again"
@@ -73,19 +77,23 @@ pub(super) fn restart(
             );
         }
     }
-    let corrected = continuation.corrected_records();
-    if corrected > 0 {
+
+    let corrected_count = continuation.corrected_records();
+    if corrected_count > 0 {
         plan.warn(format!(
-            "{corrected} records of the log have one flipped bit or a damaged header, and are \
+            "{corrected_count} records of the log have one flipped bit or a damaged header, and are \
              corrected from their checksums"
         ));
     }
-    plan.steps.push(Step::RestartLog(Box::new(restart)));
+    plan.steps.push(RepairStep::RestartLog(Box::new(restart)));
     Ok(())
 }
 
-/// Returns the new log, or the reason for a refusal. `membership` is the database's.
-fn build_restart(continuation: &Continuation, membership: &Membership) -> anyhow::Result<Restart> {
+/// Builds the new log from the database's `membership`. An error is a reason to refuse the repair.
+fn build_restart(
+    continuation: &Continuation,
+    membership: &Membership,
+) -> anyhow::Result<LogRestart> {
     let conf_state = ConfState {
         voters: membership.voters(),
         learners: membership.learners(),
@@ -99,8 +107,8 @@ fn build_restart(continuation: &Continuation, membership: &Membership) -> anyhow
 
     let has_other_voters =
         membership.voters().iter().any(|id| *id != owner) || continuation.names_other_members();
-    let has_lost_promises = has_other_voters && continuation.loss().is_some();
-    if has_lost_promises && continuation.has_snapshot_after_db() {
+    let has_lost_acknowledged_state = has_other_voters && continuation.loss().is_some();
+    if has_lost_acknowledged_state && continuation.has_snapshot_after_db() {
         return Err(anyhow!(
             "the database is older than the snapshot from which the log continues"
         ));
@@ -108,73 +116,81 @@ fn build_restart(continuation: &Continuation, membership: &Membership) -> anyhow
 
     let data = membership.to_v2_json().into();
     let snapshot = Snapshot { data, index: log.mark.index, term: log.mark.term, conf_state };
-    Ok(Restart { log, snapshot, has_lost_promises })
+    Ok(LogRestart { log, snapshot, has_lost_acknowledged_state })
 }
 
-/// Returns the membership at the db's applied index, or why it is unknown. Up to 3.5 it is in the
-/// newest `.snap`, from 3.6 on in the db.
-fn membership(
-    run: &mut Context<'_>,
+/// Returns the membership at the database's applied index. The inner error explains why it cannot
+/// be determined. etcd 3.5 keeps it in the newest `.snap` file, and later versions in the database.
+fn read_membership(
+    context: &mut Context<'_>,
     dir: &DataDir,
-    db: &Db,
-    applied: u64,
+    db: &DbState,
+    applied_index: u64,
 ) -> Result<anyhow::Result<Membership>, Failure> {
-    let mut known = db.membership.clone();
-    if applied == 0 || db.storage.is_some_and(|version| version >= MEMBERS_IN_DB) {
-        return Ok(Ok(known));
+    let mut membership = db.membership.clone();
+    if applied_index == 0
+        || db.storage_version.is_some_and(|version| version >= MEMBERS_IN_DB_SINCE)
+    {
+        return Ok(Ok(membership));
     }
-    if db.conf_state.is_none() || db.applied.1 == 0 {
+    if db.conf_state.is_none() || db.applied_term == 0 {
         return Ok(Err(anyhow!(
             "the database does not record its applied entry and configuration (etcd before 3.5)"
         )));
     }
-    for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
-        let loaded = snap::load(&*run.disk, &dir.snap, name).ok();
-        let Some(snapshot) = loaded.filter(|snapshot| snapshot.index.0 <= applied) else {
+
+    for name in snap::list(&*context.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
+        let snapshot = snap::load(&*context.disk, &dir.snap, name).ok();
+        let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index.0 <= applied_index) else {
             continue;
         };
         if let Ok(store) = V2Snapshot::parse(&snapshot.data) {
             // After a restore, the file and the member rows agree, and `confState` is outdated.
-            let rows = &db.membership;
+            let member_rows = &db.membership;
             let ConfState { voters, learners, .. } = &snapshot.conf_state;
             if db.current_conf_state().is_none()
-                && *voters == rows.voters()
-                && *learners == rows.learners()
+                && *voters == member_rows.voters()
+                && *learners == member_rows.learners()
             {
-                return Ok(Ok(known));
+                return Ok(Ok(membership));
             }
-            known = store.membership;
+            membership = store.membership;
             break;
         }
     }
-    let is_same = db.conf_state.as_ref().is_some_and(|state| {
-        let mut wanted: Vec<MemberId> =
+
+    let matches_conf_state = db.conf_state.as_ref().is_some_and(|state| {
+        let mut expected_ids: Vec<MemberId> =
             state.voters.iter().chain(&state.learners).copied().collect();
-        wanted.sort_unstable();
-        let mut have: Vec<MemberId> = known.members().map(|member| member.id).collect();
-        have.sort_unstable();
-        wanted == have
+        expected_ids.sort_unstable();
+        let mut actual_ids: Vec<MemberId> = membership.members().map(|member| member.id).collect();
+        actual_ids.sort_unstable();
+        expected_ids == actual_ids
     });
-    Ok(match is_same {
-        true => Ok(with_roles(&known, db)),
-        false => Err(anyhow!(
+
+    Ok(if matches_conf_state {
+        Ok(with_current_roles(&membership, db))
+    } else {
+        Err(anyhow!(
             "the cluster membership was changed in the damaged part of the log, or by a restore"
-        )),
+        ))
     })
 }
 
-/// Corrects the roles of the members by the db's configuration. In a `.snap` and in the rows of
-/// 3.5, a member that was promoted later is still a learner.
-fn with_roles(known: &Membership, db: &Db) -> Membership {
-    let learns = |id| db.conf_state.as_ref().is_some_and(|state| state.learners.contains(&id));
-    let members = known.members().cloned();
-    let mut membership =
-        Membership::new(members.map(|one| Member { is_learner: learns(one.id), ..one }));
-    for id in known.removed() {
-        // The id as text is the key of its row.
+/// Sets each member's learner flag from the database's `confState`. A `.snap` file, or the member
+/// rows of etcd 3.5, may still list a promoted member as a learner.
+fn with_current_roles(source: &Membership, db: &DbState) -> Membership {
+    let is_learner = |id| db.conf_state.as_ref().is_some_and(|state| state.learners.contains(&id));
+    let members = source.members().cloned();
+    let mut membership = Membership::new(
+        members.map(|member| Member { is_learner: is_learner(member.id), ..member }),
+    );
+
+    for id in source.removed() {
+        // The row of a removed member has the formatted member ID as its key.
         let _ = membership.load_removed(id.to_string().as_bytes());
     }
-    if let Some(version) = known.version() {
+    if let Some(version) = source.version() {
         membership.set_version(version);
     }
     membership

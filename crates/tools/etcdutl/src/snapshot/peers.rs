@@ -1,4 +1,4 @@
-//! Members of the restored cluster: reads and checks the flags as etcd does.
+//! Parses and validates the flags that define the members of a restored cluster, as upstream does.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -9,135 +9,168 @@ use anyhow::{anyhow, bail};
 use mainstay_config::Url;
 use mainstay_snapshot_file::{InitialMembers, InitialMembersError};
 
-/// Timeout for a name to resolve (etcd: 30 s).
+/// How long to keep trying to resolve a host name (30 s, as in upstream).
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two lookups of a name (etcd: 1 s).
-const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
+/// Interval between lookups of a host name (1 s, as in upstream).
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Parses the flags of a restore, and checks them in etcd's order.
+/// Parses the membership flags of a restore, and validates them in the same order as upstream.
 ///
 /// # Errors
-/// The errors are those of etcd.
-pub(super) fn initial_members(
+/// Fails with upstream's message if a URL is invalid or the flags disagree.
+pub(super) fn parse_initial_members(
     name: &str,
-    advertised: &str,
+    advertised_urls: &str,
     initial_cluster: &str,
     token: &str,
 ) -> anyhow::Result<InitialMembers> {
-    let mut own = advertised.split(',').map(Url::parse).collect::<Result<Vec<Url>, _>>()?;
-    own.sort();
-    let mut by_name = BTreeMap::<String, Vec<Url>>::new();
+    let mut local_urls =
+        advertised_urls.split(',').map(Url::parse).collect::<Result<Vec<Url>, _>>()?;
+    local_urls.sort();
+
+    let mut urls_by_name = BTreeMap::<String, Vec<Url>>::new();
     for part in initial_cluster.split(',').filter(|part| !part.is_empty()) {
-        let (of, text) = part.split_once('=').unwrap_or((part, ""));
-        by_name.entry(of.to_owned()).or_default().push(Url::parse(text)?);
+        let (member_name, url) = part.split_once('=').unwrap_or((part, ""));
+        urls_by_name.entry(member_name.to_owned()).or_default().push(Url::parse(url)?);
     }
-    by_name.values_mut().for_each(|urls| urls.sort());
-    let Some(listed) = by_name.get(name) else {
+    for urls in urls_by_name.values_mut() {
+        urls.sort();
+    }
+
+    let Some(cluster_urls) = urls_by_name.get(name) else {
         return Err(InitialMembersError::NotListed(name.to_owned()).into());
     };
-    check_advertised_urls(name, &own, listed)?;
-    let texts = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
-    let by_name = by_name.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
-    Ok(InitialMembers::new(&by_name, token, name)?)
+    check_advertised_urls(name, &local_urls, cluster_urls)?;
+
+    let to_strings = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
+    let urls_by_name =
+        urls_by_name.iter().map(|(name, urls)| (name.clone(), to_strings(urls))).collect();
+    Ok(InitialMembers::new(&urls_by_name, token, name)?)
 }
 
 /// Checks that the member is listed with the URLs that it advertises (etcd,
 /// `advertiseMatchesCluster`).
-fn check_advertised_urls(name: &str, advertised: &[Url], listed: &[Url]) -> anyhow::Result<()> {
-    let Err(why) = check_same_addresses(advertised, listed) else { return Ok(()) };
-    let lacking = |these: &[Url], those: &[Url]| -> Vec<String> {
-        these.iter().filter(|url| !those.contains(url)).map(Url::to_string).collect()
+fn check_advertised_urls(
+    name: &str,
+    advertised_urls: &[Url],
+    cluster_urls: &[Url],
+) -> anyhow::Result<()> {
+    let Err(reason) = check_same_addresses(advertised_urls, cluster_urls) else { return Ok(()) };
+
+    let difference = |urls: &[Url], excluded_urls: &[Url]| -> Vec<String> {
+        urls.iter().filter(|url| !excluded_urls.contains(url)).map(Url::to_string).collect()
     };
-    let named = |urls: &[String]| -> String {
+    let format_with_name = |urls: &[String]| -> String {
         urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
     };
-    let all: Vec<String> = advertised.iter().map(Url::to_string).collect();
-    let extra = lacking(listed, advertised);
-    let missing = lacking(advertised, listed);
-    Err(if !extra.is_empty() {
+    let url_strings: Vec<String> = advertised_urls.iter().map(Url::to_string).collect();
+    let extra_urls = difference(cluster_urls, advertised_urls);
+    let missing_urls = difference(advertised_urls, cluster_urls);
+
+    Err(if !extra_urls.is_empty() {
         anyhow!(
-            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({why})",
-            named(&extra),
-            all.join(",")
+            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({reason})",
+            format_with_name(&extra_urls),
+            url_strings.join(",")
         )
-    } else if !missing.is_empty() {
+    } else if !missing_urls.is_empty() {
         anyhow!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
-            missing.join(","),
-            named(&all)
+            missing_urls.join(","),
+            format_with_name(&url_strings)
         )
     } else {
-        let listed = named(&all);
-        anyhow!("failed to resolve {} to match --initial-cluster={listed} ({why})", all.join(","))
+        let initial_cluster = format_with_name(&url_strings);
+        anyhow!(
+            "failed to resolve {} to match --initial-cluster={initial_cluster} ({reason})",
+            url_strings.join(",")
+        )
     })
 }
 
-/// Checks that two lists are equal as text, else after their names are resolved (etcd,
+/// Checks that two URL lists are equal, either textually or after resolving their host names (etcd,
 /// `URLStringsEqual`).
-fn check_same_addresses(a: &[Url], b: &[Url]) -> anyhow::Result<()> {
-    let quoted = |urls: &[Url]| {
+fn check_same_addresses(left_urls: &[Url], right_urls: &[Url]) -> anyhow::Result<()> {
+    let quote_urls = |urls: &[Url]| {
         let texts: Vec<String> = urls.iter().map(|url| format!("{:?}", url.as_str())).collect();
         format!("[{}]", texts.join(" "))
     };
-    if a.len() != b.len() {
-        bail!("len({}) != len({})", quoted(a), quoted(b));
+    if left_urls.len() != right_urls.len() {
+        bail!("len({}) != len({})", quote_urls(left_urls), quote_urls(right_urls));
     }
-    if a.iter().map(Url::normalized).eq(b.iter().map(Url::normalized)) {
+    if left_urls.iter().map(Url::normalized).eq(right_urls.iter().map(Url::normalized)) {
         return Ok(());
     }
-    let until = Instant::now() + RESOLVE_TIMEOUT;
-    let resolved = |urls: &[Url]| -> anyhow::Result<Vec<Url>> {
-        let mut out = urls.iter().map(|url| resolve(url, until)).collect::<Result<Vec<_>, _>>()?;
-        out.sort();
-        Ok(out)
+
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let resolve_all = |urls: &[Url]| -> anyhow::Result<Vec<Url>> {
+        let mut resolved_urls =
+            urls.iter().map(|url| resolve_host(url, deadline)).collect::<Result<Vec<_>, _>>()?;
+        resolved_urls.sort();
+        Ok(resolved_urls)
     };
-    let a = resolved(a)?;
-    let b = resolved(b)?;
-    match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
+    let left_urls = resolve_all(left_urls)?;
+    let right_urls = resolve_all(right_urls)?;
+    match left_urls
+        .iter()
+        .zip(&right_urls)
+        .find(|(left, right)| left.normalized() != right.normalized())
+    {
         None => Ok(()),
-        Some((a, b)) => Err(anyhow!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),
+        Some((left, right)) => {
+            Err(anyhow!("resolved urls: {:?} != {:?}", left.as_str(), right.as_str()))
+        }
     }
 }
 
-/// Replaces the host of a URL by its address, except for `localhost` and sockets.
-fn resolve(url: &Url, until: Instant) -> anyhow::Result<Url> {
+/// Replaces the host name in a URL with its IP address, except for `localhost` and Unix sockets.
+fn resolve_host(url: &Url, deadline: Instant) -> anyhow::Result<Url> {
     if url.socket_path().is_some() || url.host() == "localhost" {
         return Ok(url.clone());
     }
     if let Ok(address) = url.host().parse::<IpAddr>() {
         return Ok(url.with_host(&address.to_string()));
     }
+
     loop {
-        let why = match (url.host(), url.port()).to_socket_addrs() {
-            Ok(mut found) => match found.next() {
+        let reason = match (url.host(), url.port()).to_socket_addrs() {
+            Ok(mut addresses) => match addresses.next() {
                 Some(address) => return Ok(url.with_host(&address.ip().to_string())),
                 None => format!("lookup {}: no such host", url.host()),
             },
             Err(error) => format!("lookup {}: {error}", url.host()),
         };
-        if Instant::now() + RESOLVE_PAUSE >= until {
-            bail!("failed to resolve {:?} ({why})", url.as_str());
+        if Instant::now() + RESOLVE_RETRY_INTERVAL >= deadline {
+            bail!("failed to resolve {:?} ({reason})", url.as_str());
         }
-        sleep(RESOLVE_PAUSE);
+        sleep(RESOLVE_RETRY_INTERVAL);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::initial_members;
+    use super::parse_initial_members;
 
     #[test]
-    fn flags_are_read_as_etcd_reads_them() {
+    fn initial_cluster_accepts_unsorted_urls_and_empty_items() {
         let cluster = "b=http://10.0.0.2:2380,,a=http://10.0.0.1:1,a=http://10.0.0.1:2";
-        let two = initial_members("a", "http://10.0.0.1:2, http://10.0.0.1:1", cluster, "t");
-        assert_eq!(two.expect("it fits").members().len(), 2);
-        let refused =
-            |name, own, cluster| initial_members(name, own, cluster, "t").expect_err("refused");
-        let here = "http://127.0.0.1:1";
-        for (name, own, cluster, why) in [
+        let result =
+            parse_initial_members("a", "http://10.0.0.1:2, http://10.0.0.1:1", cluster, "t");
+        assert_eq!(result.expect("the flags are consistent").members().len(), 2);
+    }
+
+    #[test]
+    fn invalid_initial_cluster_fails_with_upstream_messages() {
+        let parse_error = |name, local_urls, cluster| {
+            parse_initial_members(name, local_urls, cluster, "t")
+                .expect_err("the flags are invalid")
+        };
+        let local_url = "http://127.0.0.1:1";
+
+        for (name, local_urls, cluster, expected_error) in [
             (
                 "c",
-                here,
+                local_url,
                 "a=http://127.0.0.1:1",
                 "couldn't find local name \"c\" in the initial cluster configuration",
             ),
@@ -158,14 +191,14 @@ mod tests {
             ),
             (
                 "a",
-                here,
+                local_url,
                 "a=http://127.0.0.1:1,b=http://127.0.0.1:1",
                 "initial cluster a=http://127.0.0.1:1,b=http://127.0.0.1:1 has duplicate url",
             ),
             ("a", "", "a=http://127.0.0.1:1", "URL scheme must be http, https, unix, or unixs: "),
-            ("a", here, "a", "URL scheme must be http, https, unix, or unixs: "),
+            ("a", local_url, "a", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(refused(name, own, cluster).to_string(), why);
+            assert_eq!(parse_error(name, local_urls, cluster).to_string(), expected_error);
         }
     }
 }

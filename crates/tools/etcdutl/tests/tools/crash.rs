@@ -1,5 +1,5 @@
-//! Power failures at every step of a repair. Afterwards the directory is repaired, or no member
-//! starts on it and the next repair completes the work. No original is lost.
+//! Simulates a power failure at each step of a repair. Afterwards the directory is either repaired,
+//! or unusable by a member until the next repair completes the work. No original file is lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,144 +9,178 @@ use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, read, valid_snapshots};
 
 use crate::fixture::{
-    CommandResult, DirSpec, Directory, find, flip, overwrite, run, run_on, segments, tree,
+    CommandResult, DataDirSpec, TempDir, corrupt_key, find_in_file, flip_bit, is_data_leaf,
+    list_segments, overwrite_bytes, parse_page_id, read_all_files, run_etcdutl, run_on_disk,
 };
 
-const DIR: &str = "/nowhere/m.etcd";
+const DATA_DIR: &str = "/nowhere/m.etcd";
 
-fn on(disk: &SimDisk, line: &str) -> CommandResult {
-    run_on(Arc::new(disk.clone()), "etcdutl", Path::new(DIR), line)
+fn run_simulated(disk: &SimDisk, line: &str) -> CommandResult {
+    run_on_disk(Arc::new(disk.clone()), "etcdutl", Path::new(DATA_DIR), line)
 }
 
-/// Returns a disk with the files of a directory.
-fn disk_with(directory: &Directory) -> SimDisk {
+/// Returns a simulated disk that contains the files in `dir`.
+fn copy_to_sim_disk(dir: &TempDir) -> SimDisk {
     let disk = SimDisk::new(5);
-    for (path, bytes) in tree(&directory.0) {
-        disk.install(Path::new(DIR).join(path), &bytes);
+    for (path, bytes) in read_all_files(dir) {
+        disk.install(Path::new(DATA_DIR).join(path), &bytes);
     }
     disk
 }
 
-/// Returns log and rows, as the commands print them.
-fn state(disk: &SimDisk) -> (String, String) {
-    (on(disk, "dump-logs $D").ok(), on(disk, "dump-db iterate-bucket $D key").ok())
+/// Returns the output of `dump-logs` and `dump-db`.
+fn dump_state(disk: &SimDisk) -> (String, String) {
+    (
+        run_simulated(disk, "dump-logs $D").expect_success(),
+        run_simulated(disk, "dump-db iterate-bucket $D key").expect_success(),
+    )
 }
 
-/// Returns whether a member would start. The log must be valid from the newest snapshot with a file
-/// on, and reach as far as the db, which must be valid.
-fn starts(disk: &SimDisk) -> bool {
-    let wal = Path::new(DIR).join("member/wal");
+/// Returns whether a member could start. The database must be valid, and the log must be readable
+/// from the newest snapshot that has a file up to at least the database's applied index.
+fn can_member_start(disk: &SimDisk) -> bool {
+    let wal = Path::new(DATA_DIR).join("member/wal");
     let Ok(marks) = valid_snapshots(disk, &wal) else { return false };
-    let files =
-        mainstay_wal::snap::list(disk, &Path::new(DIR).join("member/snap")).unwrap_or_default();
+    let files = mainstay_wal::snap::list(disk, &Path::new(DATA_DIR).join("member/snap"))
+        .unwrap_or_default();
     let has_file = |mark: &&SnapshotMark| {
         mark.index == Index(0)
             || files.iter().any(|name| (name.index, name.term) == (mark.index, mark.term))
     };
-    let newest = marks.iter().filter(has_file).max_by_key(|mark| mark.index);
-    newest.is_some_and(|mark| read(disk, &wal, mark).is_ok())
-        && on(disk, "bbolt check $S").result.is_ok()
-        && on(disk, "verify --data-dir $D").result.is_ok()
+
+    let newest_mark = marks.iter().filter(has_file).max_by_key(|mark| mark.index);
+    newest_mark.is_some_and(|mark| read(disk, &wal, mark).is_ok())
+        && run_simulated(disk, "bbolt check $S").result.is_ok()
+        && run_simulated(disk, "verify --data-dir $D").result.is_ok()
 }
 
-/// Cuts the power at each step of the repair of a directory.
-fn check_power_cuts(directory: &Directory) {
-    let damaged = disk_with(directory);
-    let originals: Vec<(String, Vec<u8>)> = damaged
+/// Repairs copies of `dir`, cutting the power at a different step each time.
+fn check_power_cuts(dir: &TempDir) {
+    let damaged_disk = copy_to_sim_disk(dir);
+    let originals: Vec<(String, Vec<u8>)> = damaged_disk
         .paths()
         .into_iter()
-        .map(|path| (path.clone(), damaged.contents(&path).expect("a file")))
+        .map(|path| (path.clone(), damaged_disk.contents(&path).expect("read the file")))
         .collect();
-    let whole = damaged.copy();
-    on(&whole, "repair --data-dir $D --apply").ok();
-    assert!(starts(&whole));
-    let wanted = state(&whole);
-    let steps = whole.steps();
+
+    let repaired_disk = damaged_disk.copy();
+    run_simulated(&repaired_disk, "repair --data-dir $D --apply").expect_success();
+    assert!(can_member_start(&repaired_disk));
+    let expected_state = dump_state(&repaired_disk);
+    let steps = repaired_disk.steps();
     assert!(steps > 5, "{steps} steps");
-    let mut before = 0;
-    let mut after = 0;
-    // `ETCDUTL_STEPS` tests every step. By default about five steps are tested.
-    let every = std::env::var("ETCDUTL_STEPS").map_or((steps / 5).max(1), |_| 1);
-    for step in (1..=steps).rev().step_by(usize::try_from(every).expect("small")) {
-        let disk = damaged.copy();
+
+    let mut unstartable_count = 0;
+    let mut startable_count = 0;
+    // Set `ETCDUTL_STEPS` to test every step. By default, about five steps are tested.
+    let stride = std::env::var("ETCDUTL_STEPS").map_or((steps / 5).max(1), |_| 1);
+    for step in
+        (1..=steps).rev().step_by(usize::try_from(stride).expect("the stride fits in usize"))
+    {
+        let disk = damaged_disk.copy();
         disk.cut_at(step);
-        assert!(on(&disk, "repair --data-dir $D --apply").result.is_err(), "step {step}");
+        assert!(
+            run_simulated(&disk, "repair --data-dir $D --apply").result.is_err(),
+            "step {step}"
+        );
+
         for _ in 0..2 {
-            let found = disk.crash();
+            let crashed_disk = disk.crash();
             for (path, bytes) in &originals {
-                let kept = |other: String| found.contents(other).is_some_and(|is| &is == bytes);
-                assert!(found.paths().into_iter().any(kept), "step {step}: {path} is gone");
+                let has_same_contents = |other_path: String| {
+                    crashed_disk.contents(other_path).is_some_and(|contents| &contents == bytes)
+                };
+                assert!(
+                    crashed_disk.paths().into_iter().any(has_same_contents),
+                    "step {step}: {path} was not preserved"
+                );
             }
-            if starts(&found) {
-                after += 1;
-                assert!(state(&found) == wanted, "step {step}: a member starts on something else");
+
+            if can_member_start(&crashed_disk) {
+                startable_count += 1;
+                assert!(
+                    dump_state(&crashed_disk) == expected_state,
+                    "step {step}: a member would start with the wrong state"
+                );
             } else {
-                before += 1;
+                unstartable_count += 1;
             }
-            let again = on(&found, "repair --data-dir $D --apply");
-            assert!(again.result.is_ok(), "step {step}: {:?}: {}", again.result, again.out);
-            assert!(starts(&found) && state(&found) == wanted, "step {step}: repaired otherwise");
+
+            let retry = run_simulated(&crashed_disk, "repair --data-dir $D --apply");
+            assert!(retry.result.is_ok(), "step {step}: {:?}: {}", retry.result, retry.stdout);
+            assert!(
+                can_member_start(&crashed_disk) && dump_state(&crashed_disk) == expected_state,
+                "step {step}: the second repair produced a different state"
+            );
         }
     }
-    assert!(before > 0 && after > 0, "{before} and {after} of {steps} steps");
+
+    assert!(
+        unstartable_count > 0 && startable_count > 0,
+        "{unstartable_count} unstartable and {startable_count} startable disks in {steps} steps"
+    );
 }
 
 #[test]
-fn the_log() {
-    let directory = Directory::new();
-    DirSpec {
+fn log_repair_survives_power_cuts() {
+    let dir = DataDirSpec {
         entries: 90,
         applied: 80,
         snapshots: vec![20],
         value_bytes: 300,
-        ..DirSpec::default()
+        ..DataDirSpec::default()
     }
-    .make(&directory.0);
-    let all = segments(&directory.0);
-    assert!(all.len() > 1, "more than one segment");
-    overwrite(&all[0], find(&all[0], b"key00030").expect("it is there"), b"KEY");
-    check_power_cuts(&directory);
+    .create();
+
+    let wal_files = list_segments(&dir);
+    assert!(wal_files.len() > 1, "more than one segment");
+    corrupt_key(&wal_files[0], b"key00030");
+
+    check_power_cuts(&dir);
 }
 
 #[test]
-fn the_pages_of_the_db() {
-    let directory = Directory::new();
-    DirSpec { entries: 120, applied: 120, value_bytes: 300, ..DirSpec::restored() }
-        .make(&directory.0);
-    let pages = run(&directory.0, "bbolt pages $S").ok();
-    let leaf = |line: &&str| line.contains("leaf") && !line.contains("leaf       10 ");
-    let line = pages.lines().find(leaf).expect("a leaf");
-    let id: usize = line.split(' ').next().expect("an id").parse().expect("a number");
-    overwrite(&directory.0.join("member/snap/db"), id * 4096, &[0; 4096]);
-    check_power_cuts(&directory);
+fn db_rebuild_survives_power_cuts() {
+    let dir =
+        DataDirSpec { entries: 120, applied: 120, value_bytes: 300, ..DataDirSpec::restored() }
+            .create();
+
+    let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
+    let id = parse_page_id(
+        pages.lines().find(|line| is_data_leaf(line)).expect("the db has a leaf page"),
+    );
+    overwrite_bytes(&dir.join("member/snap/db"), id * 4096, &[0; 4096]);
+
+    check_power_cuts(&dir);
 }
 
 #[test]
-fn everything_at_once() {
-    let directory = Directory::new();
-    DirSpec {
+fn combined_log_and_snap_file_repair_survives_power_cuts() {
+    let dir = DataDirSpec {
         entries: 90,
         applied: 80,
         snapshots: vec![20, 60],
         value_bytes: 300,
-        ..DirSpec::default()
+        ..DataDirSpec::default()
     }
-    .make(&directory.0);
-    let all = segments(&directory.0);
-    overwrite(&all[0], find(&all[0], b"key00030").expect("it is there"), b"KEY");
-    flip(&directory.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 60)), 40, 5);
-    check_power_cuts(&directory);
+    .create();
+
+    let wal_files = list_segments(&dir);
+    corrupt_key(&wal_files[0], b"key00030");
+    flip_bit(&dir.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 60)), 40, 5);
+
+    check_power_cuts(&dir);
 }
 
 #[test]
-fn rollback_to_the_previous_commit_survives_power_cuts() {
-    let directory = Directory::new();
-    DirSpec { snapshots: vec![1, 38], value_bytes: 300, ..DirSpec::default() }.make(&directory.0);
-    let db = directory.0.join("member/snap/db");
-    let offset = find(&db, b"key00040").expect("it is there");
-    overwrite(&db, offset - offset % 4096, &[0; 4096]);
+fn rollback_to_previous_commit_survives_power_cuts() {
+    let dir =
+        DataDirSpec { snapshots: vec![1, 38], value_bytes: 300, ..DataDirSpec::default() }.create();
+    let db = dir.join("member/snap/db");
+    let offset = find_in_file(&db, b"key00040").expect("the file contains the key");
+    overwrite_bytes(&db, offset - offset % 4096, &[0; 4096]);
 
-    let (_, _, plan) = run(&directory.0, "repair --data-dir $D").failed();
+    let plan = run_etcdutl(&dir, "repair --data-dir $D").expect_failure().stdout;
     assert!(plan.contains("previous commit") && plan.contains("lost: nothing"), "{plan}");
-    check_power_cuts(&directory);
+    check_power_cuts(&dir);
 }

@@ -10,62 +10,98 @@ use mainstay_mvcc::StoreLoader;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::Version;
 
-use crate::fixture::{DirSpec, Directory, damaged, run, tree};
+use crate::fixture::{
+    DataDirSpec, FailedCommand, TempDir, dir_with_damaged_leaf, read_all_files, run_etcdutl,
+};
 
 #[test]
-fn versions_and_completions_are_told() {
-    let directory = Directory::new();
-    assert_eq!(run(&directory.0, "version").ok(), "etcdutl version: 3.7.5\nAPI version: 3.7\n");
+fn version_prints_etcdutl_and_api_versions() {
+    let dir = TempDir::new();
+    assert_eq!(
+        run_etcdutl(&dir, "version").expect_success(),
+        "etcdutl version: 3.7.5\nAPI version: 3.7\n"
+    );
+}
+
+#[test]
+fn completion_generates_script_for_each_shell() {
+    let dir = TempDir::new();
+
     for shell in ["bash", "zsh", "fish", "powershell"] {
-        let script = run(&directory.0, &format!("completion {shell}")).ok();
+        let script = run_etcdutl(&dir, &format!("completion {shell}")).expect_success();
         assert!(script.contains("etcdutl") && script.contains("hashkv"), "{script}");
     }
-    assert!(run(&directory.0, "").ok().contains("Commands:"));
-    let (code, message, _) = run(&directory.0, "nonsense").failed();
+}
+
+#[test]
+fn empty_command_line_prints_help() {
+    let dir = TempDir::new();
+
+    assert!(run_etcdutl(&dir, "").expect_success().contains("Commands:"));
+}
+
+#[test]
+fn usage_errors_report_message_and_exit_code() {
+    let dir = TempDir::new();
+
+    let FailedCommand { code, message, .. } = run_etcdutl(&dir, "nonsense").expect_failure();
     assert_eq!((code, message.as_str()), (1, "unknown command \"nonsense\" for \"etcdutl\""));
-    let (code, message, _) = run(&directory.0, "defrag").failed();
+
+    let FailedCommand { code, message, .. } = run_etcdutl(&dir, "defrag").expect_failure();
     assert_eq!((code, message.as_str()), (1, "required flag(s) \"data-dir\" not set"));
-    assert_eq!(run(&directory.0, "version -w yaml").failed().0, 4);
+
+    assert_eq!(run_etcdutl(&dir, "version -w yaml").expect_failure().code, 4);
 }
 
 #[test]
-fn defrag_keeps_every_row() {
-    let directory = Directory::new();
-    DirSpec { entries: 400, applied: 400, value_bytes: 300, ..DirSpec::default() }
-        .make(&directory.0);
-    let db = directory.0.join("member/snap/db");
-    let before = run(&directory.0, "dump-db hash $S").ok();
-    let size = fs::metadata(&db).expect("a db").len();
-    fs::write(directory.0.join("member/snap/db.tmp.0"), "left behind").expect("written");
-    run(&directory.0, "defrag --data-dir $D").ok();
-    assert_eq!(run(&directory.0, "dump-db hash $S").ok(), before);
-    assert!(fs::metadata(&db).expect("a db").len() <= size, "it grew");
-    assert!(!directory.0.join("member/snap/db.tmp.0").exists());
-    assert_eq!(run(&directory.0, "bbolt check $S").ok(), "OK\n");
+fn defrag_preserves_rows_and_removes_leftover_temp_file() {
+    let dir =
+        DataDirSpec { entries: 400, applied: 400, value_bytes: 300, ..DataDirSpec::default() }
+            .create();
+    let db = dir.join("member/snap/db");
+    let original_hash = run_etcdutl(&dir, "dump-db hash $S").expect_success();
+    let original_size = fs::metadata(&db).expect("open the database").len();
+    fs::write(dir.join("member/snap/db.tmp.0"), "left behind").expect("write the file");
+
+    run_etcdutl(&dir, "defrag --data-dir $D").expect_success();
+
+    assert_eq!(run_etcdutl(&dir, "dump-db hash $S").expect_success(), original_hash);
+    assert!(
+        fs::metadata(&db).expect("open the database").len() <= original_size,
+        "defrag enlarged the file"
+    );
+    assert!(!dir.join("member/snap/db.tmp.0").exists());
+    assert_eq!(run_etcdutl(&dir, "bbolt check $S").expect_success(), "OK\n");
 }
 
 #[test]
-fn defrag_of_a_damaged_or_missing_db_leaves_it_as_it_is() {
-    let directory = damaged();
-    let before = tree(&directory.0);
-    let (code, message, _) = run(&directory.0, "defrag --data-dir $D").failed();
+fn defrag_fails_on_damaged_db_without_changing_files() {
+    let dir = dir_with_damaged_leaf();
+    let files_before = read_all_files(&dir);
+
+    let FailedCommand { code, message, .. } =
+        run_etcdutl(&dir, "defrag --data-dir $D").expect_failure();
     assert_eq!(code, 1);
     assert!(message.starts_with("Failed to defragment etcd data["), "{message}");
-    assert_eq!(tree(&directory.0), before);
-    let none = Directory::new();
-    let (_, message, _) = run(&none.0, "defrag --data-dir $D").failed();
-    assert!(message.contains("no such file or directory"), "{message}");
-    assert!(tree(&none.0).is_empty(), "a db was made");
+    assert_eq!(read_all_files(&dir), files_before);
 }
 
 #[test]
-fn a_file_in_use_is_named() {
-    let directory = Directory::new();
-    DirSpec::default().make(&directory.0);
-    let db = directory.0.join("member/snap/db");
-    let held = OsDisk::new().open(&db, OpenMode::Read).expect("opens");
-    assert!(held.try_lock(LockKind::Flock).expect("locks"));
-    for line in [
+fn defrag_fails_on_missing_db_without_creating_one() {
+    let empty_dir = TempDir::new();
+    let message = run_etcdutl(&empty_dir, "defrag --data-dir $D").expect_failure().message;
+    assert!(message.contains("no such file or directory"), "{message}");
+    assert!(read_all_files(&empty_dir).is_empty(), "defrag created a file");
+}
+
+#[test]
+fn lock_timeout_error_contains_db_path() {
+    let dir = DataDirSpec::default().create();
+    let db = dir.join("member/snap/db");
+    let locked_file = OsDisk::new().open(&db, OpenMode::Read).expect("open the database");
+    assert!(locked_file.try_lock(LockKind::Flock).expect("lock the database"));
+
+    for command in [
         "defrag --data-dir $D --timeout 100ms",
         "hashkv $S --timeout 100ms",
         "migrate --data-dir $D --target-version 3.6 --timeout 100ms",
@@ -73,121 +109,154 @@ fn a_file_in_use_is_named() {
         "repair --data-dir $D --timeout 100ms",
         "dump-db hash $D --timeout 100ms",
     ] {
-        let (code, message, _) = run(&directory.0, line).failed();
-        assert!(code == 1 && message.contains(&*db.to_string_lossy()), "{line}: {message}");
-        assert!(message.contains("locked"), "{line}: {message}");
+        let FailedCommand { code, message, .. } = run_etcdutl(&dir, command).expect_failure();
+        assert!(code == 1 && message.contains(&*db.to_string_lossy()), "{command}: {message}");
+        assert!(message.contains("locked"), "{command}: {message}");
     }
 }
 
 #[test]
-fn hashkv_is_that_of_a_server() {
-    let directory = Directory::new();
-    DirSpec::default().make(&directory.0);
-    let db = directory.0.join("member/snap/db");
-    let want = {
-        let mut loading = StoreLoader::default();
+fn offline_hashkv_matches_server_hash() {
+    let dir = DataDirSpec::default().create();
+    let db = dir.join("member/snap/db");
+    let server_hashes = {
+        let mut loader = StoreLoader::default();
         let backend = Backend::open(
             Arc::new(OsDisk::new()),
             &db,
             OpenOptions::default(),
-            &mut |revision, tombstone, value| loading.row(revision, tombstone, value),
+            &mut |revision, tombstone, value| loader.row(revision, tombstone, value),
         );
-        let store = loading.finish(&backend.expect("opens")).expect("loads").store;
-        let hash = |revision| store.view().hash_kv(revision).expect("hashes");
-        [hash(0), hash(7)]
+        let store =
+            loader.finish(&backend.expect("open the database")).expect("load the store").store;
+        let hash_at = |revision| store.view().hash_kv(revision).expect("compute the hash");
+        [hash_at(0), hash_at(7)]
     };
-    let line = |at: usize| {
-        format!("{}, {}, {}\n", want[at].hash, want[at].revision, want[at].compact_revision)
+    let expected_line = |index: usize| {
+        format!(
+            "{}, {}, {}\n",
+            server_hashes[index].hash,
+            server_hashes[index].revision,
+            server_hashes[index].compact_revision
+        )
     };
-    assert_eq!(run(&directory.0, "hashkv $S").ok(), line(0));
-    assert_eq!(run(&directory.0, "hashkv $S --rev 7").ok(), line(1));
-    let json = run(&directory.0, "hashkv $S -w json").ok();
-    let hash = want[0].hash;
+
+    assert_eq!(run_etcdutl(&dir, "hashkv $S").expect_success(), expected_line(0));
+    assert_eq!(run_etcdutl(&dir, "hashkv $S --rev 7").expect_success(), expected_line(1));
+
+    let json = run_etcdutl(&dir, "hashkv $S -w json").expect_success();
+    let hash = server_hashes[0].hash;
     assert_eq!(json, format!("{{\"hash\":{hash},\"hashRevision\":40,\"compactRevision\":-1}}\n"));
-    let fields = run(&directory.0, "hashkv $S -w fields").ok();
+    let fields = run_etcdutl(&dir, "hashkv $S -w fields").expect_success();
     assert!(fields.contains("\"Hash revision\" : 40\n"), "{fields}");
-    assert!(run(&directory.0, "hashkv $S -w table").ok().contains("COMPACT REVISION"));
-    assert_eq!(run(&directory.0, "hashkv $S -w protobuf").failed().0, 4);
-    let (_, message, _) = run(&directory.0, "hashkv $S --rev 41").failed();
+    assert!(run_etcdutl(&dir, "hashkv $S -w table").expect_success().contains("COMPACT REVISION"));
+    assert_eq!(run_etcdutl(&dir, "hashkv $S -w protobuf").expect_failure().code, 4);
+
+    let message = run_etcdutl(&dir, "hashkv $S --rev 41").expect_failure().message;
     assert_eq!(message, "mvcc: required revision is a future revision");
-    assert_eq!(run(&directory.0, "hashkv").failed().1, "accepts 1 arg(s), received 0");
+    assert_eq!(
+        run_etcdutl(&dir, "hashkv").expect_failure().message,
+        "accepts 1 arg(s), received 0"
+    );
 }
 
 #[test]
-fn migrate_refuses_outdated_rows_of_members() {
+fn migrate_rejects_outdated_member_rows_unless_forced() {
     use mainstay_backend::bolt::{Bolt, WriteBatch};
-    let directory = Directory::new();
-    DirSpec { voters: 2, ..DirSpec::default() }.make(&directory.0);
+
+    let dir = DataDirSpec { voters: 2, ..DataDirSpec::default() }.create();
     let mut batch = WriteBatch::new();
     batch.put(b"members", "2".into(), r#"{"id":2,"peerURLs":[],"isLearner":true}"#.into());
-    let db = Bolt::open(&OsDisk::new(), &directory.0.join("member/snap/db"), Default::default());
-    db.expect("a db").commit(batch).expect("written");
-    let line = "migrate --data-dir $D --target-version 3.6";
-    let (_, message, _) = run(&directory.0, line).failed();
+    let db = Bolt::open(&OsDisk::new(), &dir.join("member/snap/db"), Default::default());
+    db.expect("open the database").commit(batch).expect("commit the batch");
+
+    let command = "migrate --data-dir $D --target-version 3.6";
+    let message = run_etcdutl(&dir, command).expect_failure().message;
     assert!(message.contains("outdated membership data"), "{message}");
-    run(&directory.0, &format!("{line} --force")).ok();
+    run_etcdutl(&dir, &format!("{command} --force")).expect_success();
 }
 
 #[test]
-fn migrate_goes_up_and_down() {
-    let directory = Directory::new();
-    DirSpec { snapshots: vec![30], ..DirSpec::default() }.make(&directory.0);
-    let version = || run(&directory.0, "dump-db iterate-bucket $D meta").ok();
-    run(&directory.0, "migrate --data-dir $D --target-version 3.7").ok();
-    assert!(version().contains("key=\"storageVersion\", value=\"3.7.0\""), "{}", version());
-    let said = run(&directory.0, "migrate --data-dir $D --target-version 3.7");
-    assert!(said.log.contains("storage version up-to-date"), "{}", said.log);
-    run(&directory.0, "migrate --data-dir $D --target-version 3.6").ok();
-    assert!(version().contains("3.6.0"));
-    run(&directory.0, "migrate --data-dir $D --target-version 3.5").ok();
-    assert!(!version().contains("storageVersion"));
+fn migrate_upgrades_and_downgrades_and_rejects_invalid_targets() {
+    let dir = DataDirSpec { snapshots: vec![30], ..DataDirSpec::default() }.create();
+    let dump_meta_bucket = || run_etcdutl(&dir, "dump-db iterate-bucket $D meta").expect_success();
+
+    run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.7").expect_success();
+    assert!(
+        dump_meta_bucket().contains("key=\"storageVersion\", value=\"3.7.0\""),
+        "{}",
+        dump_meta_bucket()
+    );
+
+    let output = run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.7");
+    assert!(output.stderr.contains("storage version up-to-date"), "{}", output.stderr);
+
+    run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.6").expect_success();
+    assert!(dump_meta_bucket().contains("3.6.0"));
+
+    run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.5").expect_success();
+    assert!(!dump_meta_bucket().contains("storageVersion"));
+
     for (target, code) in [("3.4", 128), ("3.6.1", 128), ("x.y", 128), ("3.8", 1), ("4.0", 1)] {
-        let line = format!("migrate --data-dir $D --target-version {target}");
-        assert_eq!(run(&directory.0, &line).failed().0, code, "{target}");
+        let command = format!("migrate --data-dir $D --target-version {target}");
+        assert_eq!(run_etcdutl(&dir, &command).expect_failure().code, code, "{target}");
     }
 }
 
 #[test]
-fn migrate_heeds_the_log() {
-    let directory = Directory::new();
-    let last = pb::InternalRaftRequest {
+fn migrate_rejects_downgrade_with_newer_wal_entries_unless_forced() {
+    let request = pb::InternalRaftRequest {
         downgrade_version_test: Some(pb::DowngradeVersionTestRequest { ver: "3.7.0".into() }),
         ..Default::default()
     };
-    let applied = 39;
     let storage = Some(Version::major_minor(3, 7));
-    DirSpec { last: Some(last), applied, storage, ..DirSpec::default() }.make(&directory.0);
-    let (_, message, _) = run(&directory.0, "migrate --data-dir $D --target-version 3.6").failed();
+    let dir = DataDirSpec { last: Some(request), applied: 39, storage, ..DataDirSpec::default() }
+        .create();
+
+    let message =
+        run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.6").expect_failure().message;
     assert!(message.contains("WAL contains newer entries"), "{message}");
-    let said = run(&directory.0, "migrate --data-dir $D --target-version 3.6 --force");
-    assert!(said.log.contains("trying with force"), "{}", said.log);
-    assert!(run(&directory.0, "dump-db iterate-bucket $D meta").ok().contains("3.6.0"));
+
+    let output = run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.6 --force");
+    assert!(output.stderr.contains("trying with force"), "{}", output.stderr);
+    assert!(run_etcdutl(&dir, "dump-db iterate-bucket $D meta").expect_success().contains("3.6.0"));
 }
 
 #[test]
-fn verify_compares_db_and_log() {
-    let directory = Directory::new();
-    DirSpec { snapshots: vec![10, 30], ..DirSpec::default() }.make(&directory.0);
-    let said = run(&directory.0, "verify --data-dir $D");
-    assert!(said.log.contains("verification of persisted state successful"), "{}", said.log);
-    said.ok();
-    let ahead = Directory::new();
-    DirSpec { entries: 30, applied: 30, ..DirSpec::default() }.make(&ahead.0);
-    fs::copy(directory.0.join("member/snap/db"), ahead.0.join("member/snap/db")).expect("copied");
-    let (_, message, _) = run(&ahead.0, "verify --data-dir $D").failed();
+fn verify_accepts_consistent_dir_and_rejects_db_ahead_of_log() {
+    let dir = DataDirSpec { snapshots: vec![10, 30], ..DataDirSpec::default() }.create();
+    let output = run_etcdutl(&dir, "verify --data-dir $D");
+    assert!(
+        output.stderr.contains("verification of persisted state successful"),
+        "{}",
+        output.stderr
+    );
+    output.expect_success();
+
+    let short_log_dir = DataDirSpec { entries: 30, applied: 30, ..DataDirSpec::default() }.create();
+    fs::copy(dir.join("member/snap/db"), short_log_dir.join("member/snap/db"))
+        .expect("copy the database");
+    let message = run_etcdutl(&short_log_dir, "verify --data-dir $D").expect_failure().message;
     assert!(message.contains("backend.ConsistentIndex (40) must be <="), "{message}");
-    let none = Directory::new();
-    let (_, message, _) = run(&none.0, "verify --data-dir $D").failed();
+}
+
+#[test]
+fn verify_fails_on_missing_db() {
+    let empty_dir = TempDir::new();
+    let message = run_etcdutl(&empty_dir, "verify --data-dir $D").expect_failure().message;
     assert!(message.contains("nothing was verified"), "{message}");
 }
 
 #[test]
-fn v2_keys_are_found() {
-    let directory = Directory::new();
-    DirSpec { snapshots: vec![30], ..DirSpec::default() }.make(&directory.0);
-    let nothing = "No custom content found in v2store.\n";
-    assert_eq!(run(&directory.0, "check v2store --data-dir $D").ok(), nothing);
-    let none = Directory::new();
-    let (_, message, _) = run(&none.0, "check v2store --data-dir $D").failed();
+fn check_v2store_passes_without_v2_keys() {
+    let dir = DataDirSpec { snapshots: vec![30], ..DataDirSpec::default() }.create();
+    let expected = "No custom content found in v2store.\n";
+    assert_eq!(run_etcdutl(&dir, "check v2store --data-dir $D").expect_success(), expected);
+}
+
+#[test]
+fn check_v2store_fails_on_missing_wal_dir() {
+    let empty_dir = TempDir::new();
+    let message = run_etcdutl(&empty_dir, "check v2store --data-dir $D").expect_failure().message;
     assert!(message.ends_with("member/wal: no such file or directory"), "{message}");
 }

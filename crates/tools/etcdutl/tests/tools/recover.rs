@@ -1,4 +1,4 @@
-//! Tests of `recover`: compares survivors, and makes a cluster of one from the best.
+//! Tests of `recover`, which creates a single-member cluster from the most up-to-date survivor.
 
 use std::fs;
 
@@ -9,55 +9,67 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{Wal, read, valid_snapshots};
 
-use crate::fixture::{DirSpec, Directory, run, tree};
+use crate::fixture::{DataDirSpec, FailedCommand, TempDir, read_all_files, run_etcdutl};
 
-/// Makes directories of the members 1, 2, … with these numbers of entries.
-fn survivors(directory: &Directory, lengths: &[u64], plan: &DirSpec) -> Vec<String> {
-    let one = |(n, entries): (usize, &u64)| {
-        let me = n as u64 + 1;
-        let dir = directory.0.join(format!("m{me}"));
-        fs::create_dir_all(&dir).expect("a directory");
-        let applied = (*entries).min(plan.applied);
-        DirSpec { entries: *entries, applied, me, ..plan.clone() }.make(&dir);
-        dir.to_string_lossy().into_owned()
-    };
-    lengths.iter().enumerate().map(one).collect()
+/// Creates data directories for members 1, 2, … with the given log lengths. Returns their paths.
+fn create_survivors(dir: &TempDir, log_lengths: &[u64], spec: &DataDirSpec) -> Vec<String> {
+    let mut paths = Vec::new();
+    for (member_id, &entry_count) in (1..).zip(log_lengths) {
+        let member_dir = dir.join(format!("m{member_id}"));
+        fs::create_dir_all(&member_dir).expect("create the directory");
+        let applied_index = entry_count.min(spec.applied);
+        DataDirSpec { entries: entry_count, applied: applied_index, member_id, ..spec.clone() }
+            .write_to(&member_dir);
+        paths.push(member_dir.to_string_lossy().into_owned());
+    }
+    paths
 }
 
 #[test]
-fn the_longest_log_is_gone_on_with() {
+fn recover_creates_single_member_cluster_from_longest_log() {
     for snapshots in [vec![], vec![20]] {
-        let directory = Directory::new();
-        let plan = DirSpec { voters: 3, applied: 35, snapshots, ..DirSpec::default() };
-        let dirs = survivors(&directory, &[40, 38], &plan);
-        // A crash has left the files of a leader's snapshot, which belong to the old history.
-        let left = ["0000000000000002-0000000000000063.snap", "0000000000000063.snap.db"];
-        left.iter()
-            .for_each(|name| fs::write(format!("{}/member/snap/{name}", dirs[0]), "").unwrap());
-        let before = tree(&directory.0);
-        let line = format!("recover {} {} --to $D/new", dirs[0], dirs[1]);
-        let (code, message, out) = run(&directory.0, &line).failed();
-        assert!(code == 1 && message.contains("nothing was changed"), "{message}");
-        assert!(out.contains(&format!("{}, 1, 2, 2, 40, 40, 35, 33\n", dirs[0])), "{out}");
-        assert!(out.contains(&format!("longest: {}, up to index 40 of term 2", dirs[0])), "{out}");
-        assert!(out.contains("missing: nothing else that was acknowledged: 1 of 3"), "{out}");
-        assert!(tree(&directory.0) == before, "the dry run changed something");
+        let dir = TempDir::new();
+        let spec = DataDirSpec { voters: 3, applied: 35, snapshots, ..DataDirSpec::default() };
+        let dirs = create_survivors(&dir, &[40, 38], &spec);
 
-        let out = run(&directory.0, &format!("{line} --apply")).ok();
-        assert!(out.contains("/new and --name m1, and add members"), "{out}");
-        let after = tree(&directory.0);
-        assert!(before.iter().all(|(path, bytes)| after.get(path) == Some(bytes)));
-        let new = directory.0.join("new");
-        assert!(left.iter().all(|name| !new.join("member/snap").join(name).exists()));
-        run(&new, "verify --data-dir $D").ok();
+        // Simulate a crash that left a leader's snapshot files, which must not be copied.
+        let leftover_files = ["0000000000000002-0000000000000063.snap", "0000000000000063.snap.db"];
+        for name in leftover_files {
+            fs::write(format!("{}/member/snap/{name}", dirs[0]), "").unwrap();
+        }
+
+        // A dry run only reports its findings.
+        let files_before = read_all_files(&dir);
+        let command = format!("recover {} {} --to $D/new", dirs[0], dirs[1]);
+        let FailedCommand { code, message, stdout } = run_etcdutl(&dir, &command).expect_failure();
+        assert!(code == 1 && message.contains("nothing was changed"), "{message}");
+        assert!(stdout.contains(&format!("{}, 1, 2, 2, 40, 40, 35, 33\n", dirs[0])), "{stdout}");
+        assert!(
+            stdout.contains(&format!("longest: {}, up to index 40 of term 2", dirs[0])),
+            "{stdout}"
+        );
+        assert!(stdout.contains("missing: nothing else that was acknowledged: 1 of 3"), "{stdout}");
+        assert!(read_all_files(&dir) == files_before, "the dry run changed something");
+
+        // `--apply` creates a valid directory and leaves the old ones unchanged.
+        let stdout = run_etcdutl(&dir, &format!("{command} --apply")).expect_success();
+        assert!(stdout.contains("/new and --name m1, and add members"), "{stdout}");
+        let files_after = read_all_files(&dir);
+        assert!(files_before.iter().all(|(path, bytes)| files_after.get(path) == Some(bytes)));
+        let new_dir = dir.join("new");
+        assert!(leftover_files.iter().all(|name| !new_dir.join("member/snap").join(name).exists()));
+        run_etcdutl(&new_dir, "verify --data-dir $D").expect_success();
+
+        // The new log ends with committed entries that remove the other members.
         let disk = OsDisk::new();
-        let wal = new.join("member/wal");
-        let marks = valid_snapshots(&disk, &wal).expect("a sound log");
-        let mark = marks.into_iter().max_by_key(|mark| mark.index).expect("the first mark");
-        let replay = read(&disk, &wal, &mark).expect("a sound log");
+        let wal = new_dir.join("member/wal");
+        let marks = valid_snapshots(&disk, &wal).expect("the WAL is valid");
+        let mark =
+            marks.into_iter().max_by_key(|mark| mark.index).expect("the WAL has a snapshot record");
+        let replay = read(&disk, &wal, &mark).expect("the WAL is valid");
         assert_eq!(replay.hard_state.commit, Index(42));
         assert_eq!(replay.hard_state.term.0, 3);
-        let log = run(&new, "dump-logs -start-index 41 $D").ok();
+        let log = run_etcdutl(&new_dir, "dump-logs -start-index 41 $D").expect_success();
         assert!(
             log.contains("   3\t        41\tconf\tmethod=ConfChangeRemoveNode id=2\n"),
             "{log}"
@@ -66,101 +78,133 @@ fn the_longest_log_is_gone_on_with() {
             log.contains("   3\t        42\tconf\tmethod=ConfChangeRemoveNode id=3\n"),
             "{log}"
         );
-        let kinds = replay.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-        assert!(kinds.count() >= 2);
-        let (_, message, _) = run(&directory.0, &format!("{line} --apply")).failed();
+        let conf_changes =
+            replay.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+        assert!(conf_changes.count() >= 2);
+
+        // An existing target directory is not overwritten.
+        let message = run_etcdutl(&dir, &format!("{command} --apply")).expect_failure().message;
         assert!(message.ends_with("already exists"), "{message}");
     }
 }
 
 #[test]
-fn possibly_missing_entries_are_reported() {
-    let directory = Directory::new();
-    let plan = DirSpec { voters: 3, applied: 35, ..DirSpec::default() };
-    let dirs = survivors(&directory, &[40], &plan);
-    let (_, _, out) = run(&directory.0, &format!("recover {} -w table", dirs[0])).failed();
-    assert!(out.contains("LAST INDEX"), "{out}");
-    assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
+fn recover_warns_of_missing_entries_when_quorum_is_lost() {
+    let dir = TempDir::new();
+    let spec = DataDirSpec { voters: 3, applied: 35, ..DataDirSpec::default() };
+    let dirs = create_survivors(&dir, &[40], &spec);
+
+    let stdout =
+        run_etcdutl(&dir, &format!("recover {} -w table", dirs[0])).expect_failure().stdout;
+    assert!(stdout.contains("LAST INDEX"), "{stdout}");
+    assert!(stdout.contains("missing: possibly entries after index 40: 2 of 3"), "{stdout}");
 }
 
 #[test]
-fn directories_that_do_not_belong_together_are_refused() {
-    let directory = Directory::new();
-    let plan = DirSpec { voters: 3, ..DirSpec::default() };
-    let dirs = survivors(&directory, &[40, 40], &plan);
-    let other = directory.0.join("other");
-    fs::create_dir_all(&other).expect("a directory");
-    plan.make(&other);
-    let line = format!("recover {} {}", dirs[0], other.display());
-    assert!(run(&directory.0, &line).failed().1.contains("belong to the same member"));
-    assert_eq!(run(&directory.0, "recover").failed().0, 128);
-    assert_eq!(run(&directory.0, &format!("recover {} --apply", dirs[0])).failed().0, 128);
-    fs::remove_dir_all(directory.0.join("m2/member/wal")).expect("removed");
-    let line = format!("recover {} {}", dirs[0], dirs[1]);
-    assert!(run(&directory.0, &line).failed().1.contains("no such file or directory"));
+fn recover_rejects_duplicate_member_bad_arguments_and_missing_wal() {
+    let dir = TempDir::new();
+    let spec = DataDirSpec { voters: 3, ..DataDirSpec::default() };
+    let dirs = create_survivors(&dir, &[40, 40], &spec);
+
+    let duplicate_dir = dir.join("other");
+    fs::create_dir_all(&duplicate_dir).expect("create the directory");
+    spec.write_to(&duplicate_dir);
+    let command = format!("recover {} {}", dirs[0], duplicate_dir.display());
+    assert!(
+        run_etcdutl(&dir, &command).expect_failure().message.contains("belong to the same member")
+    );
+
+    assert_eq!(run_etcdutl(&dir, "recover").expect_failure().code, 128);
+    assert_eq!(
+        run_etcdutl(&dir, &format!("recover {} --apply", dirs[0])).expect_failure().code,
+        128
+    );
+
+    fs::remove_dir_all(dir.join("m2/member/wal")).expect("remove the path");
+    let command = format!("recover {} {}", dirs[0], dirs[1]);
+    assert!(
+        run_etcdutl(&dir, &command).expect_failure().message.contains("no such file or directory")
+    );
 }
 
 #[test]
-fn a_removal_that_is_not_committed_rules_out_no_missing_entries() {
-    let directory = Directory::new();
-    let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
+fn recover_warns_of_missing_entries_despite_uncommitted_member_removal() {
+    let dir = TempDir::new();
+    let dirs = create_survivors(&dir, &[40], &DataDirSpec { voters: 3, ..DataDirSpec::default() });
+
     let disk = std::sync::Arc::new(OsDisk::new());
-    let path = directory.0.join("m1/member/wal");
-    let (mut wal, _) = Wal::open(disk, &path, &Default::default()).expect("a sound log");
+    let path = dir.join("m1/member/wal");
+    let (mut wal, _) = Wal::open(disk, &path, &Default::default()).expect("the WAL is valid");
     let data = Change::Remove(MemberId(3)).encode(1).encode_to_vec().into();
     let removal = Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
-    wal.save(None, &[removal], true).expect("saved");
-    wal.close().expect("closed");
-    let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
-    assert!(out.contains("missing: possibly entries"), "{out}");
+    wal.save(None, &[removal], true).expect("save to disk");
+    wal.close().expect("close the WAL");
+
+    let stdout = run_etcdutl(&dir, &format!("recover {}", dirs[0])).expect_failure().stdout;
+    assert!(stdout.contains("missing: possibly entries"), "{stdout}");
 }
 
 #[test]
-fn a_survivor_that_has_lost_the_end_of_its_log_proves_nothing() {
-    let directory = Directory::new();
-    let plan = DirSpec { voters: 3, applied: 35, ..DirSpec::default() };
-    let dirs = survivors(&directory, &[40, 38], &plan);
-    fs::create_dir_all(format!("{}/member/mainstay", dirs[1])).expect("a directory");
-    fs::write(format!("{}/member/mainstay/forgotten", dirs[1]), "").expect("a file");
-    let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
-    assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
+fn recover_counts_survivor_with_truncated_log_as_lost() {
+    let dir = TempDir::new();
+    let spec = DataDirSpec { voters: 3, applied: 35, ..DataDirSpec::default() };
+    let dirs = create_survivors(&dir, &[40, 38], &spec);
+    fs::create_dir_all(format!("{}/member/mainstay", dirs[1])).expect("create the directory");
+    fs::write(format!("{}/member/mainstay/forgotten", dirs[1]), "").expect("write the file");
+
+    let stdout =
+        run_etcdutl(&dir, &format!("recover {} {}", dirs[0], dirs[1])).expect_failure().stdout;
+    assert!(stdout.contains("missing: possibly entries after index 40: 2 of 3"), "{stdout}");
 }
 
 #[test]
-fn the_configuration_from_before_a_restore_does_not_count() {
+fn recover_ignores_conf_state_from_before_restore() {
     use mainstay_backend::bolt::{Bolt, WriteBatch};
-    for old in [r#"{"voters":[1]}"#, r#"{"voters":[7,8,9]}"#] {
-        let directory = Directory::new();
-        let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
+
+    for stale_conf_state in [r#"{"voters":[1]}"#, r#"{"voters":[7,8,9]}"#] {
+        let dir = TempDir::new();
+        let dirs =
+            create_survivors(&dir, &[40], &DataDirSpec { voters: 3, ..DataDirSpec::default() });
+
         let mut batch = WriteBatch::new();
-        let path = directory.0.join("m1/member/snap/db");
-        batch.put(b"meta", "confState".into(), old.into());
+        let path = dir.join("m1/member/snap/db");
+        batch.put(b"meta", "confState".into(), stale_conf_state.into());
         let db = Bolt::open(&OsDisk::new(), &path, Default::default());
-        db.expect("a db").commit(batch).expect("written");
-        let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
-        assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
+        db.expect("open the database").commit(batch).expect("commit the batch");
+
+        let stdout = run_etcdutl(&dir, &format!("recover {}", dirs[0])).expect_failure().stdout;
+        assert!(stdout.contains("missing: possibly entries after index 40: 2 of 3"), "{stdout}");
     }
 }
 
 #[test]
-fn half_of_the_voters_may_have_committed_alone_just_after_a_change() {
-    for (is_added, expected) in [(false, "nothing else that was"), (true, "possibly entries")] {
-        let directory = Directory::new();
-        let voters = if is_added { 3 } else { 4 };
-        let dirs = survivors(&directory, &[40, 40], &DirSpec { voters, ..DirSpec::default() });
-        if is_added {
-            let path = directory.0.join("m1/member/wal");
-            let opened = Wal::open(std::sync::Arc::new(OsDisk::new()), &path, &Default::default());
-            let (mut wal, replay) = opened.expect("a sound log");
+fn recover_with_half_of_voters_warns_only_after_membership_change() {
+    for (has_added_member, expected) in
+        [(false, "nothing else that was"), (true, "possibly entries")]
+    {
+        let dir = TempDir::new();
+        let voters = if has_added_member { 3 } else { 4 };
+        let dirs =
+            create_survivors(&dir, &[40, 40], &DataDirSpec { voters, ..DataDirSpec::default() });
+        if has_added_member {
+            let path = dir.join("m1/member/wal");
+            let (mut wal, replay) =
+                Wal::open(std::sync::Arc::new(OsDisk::new()), &path, &Default::default())
+                    .expect("the WAL is valid");
             let member = Member { id: MemberId(4), ..Member::default() };
             let data = Change::Add(member).encode(1).encode_to_vec().into();
             let entry =
                 Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
             let state = HardState { commit: entry.index, ..replay.hard_state };
-            wal.save(Some(&state), &[entry], true).expect("saved");
-            wal.close().expect("closed");
+            wal.save(Some(&state), &[entry], true).expect("save to disk");
+            wal.close().expect("close the WAL");
         }
-        let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
-        assert!(out.contains(&format!("missing: {expected}")) && out.contains("2 of 4"), "{out}");
+
+        let stdout =
+            run_etcdutl(&dir, &format!("recover {} {}", dirs[0], dirs[1])).expect_failure().stdout;
+        assert!(
+            stdout.contains(&format!("missing: {expected}")) && stdout.contains("2 of 4"),
+            "{stdout}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Tests of `repair` for each kind of damage: its output, that it changes nothing without
-//! `--apply`, and that the result is valid.
+//! Tests of `repair` for each kind of damage. They check the report, that nothing changes without
+//! `--apply`, and that the repaired directory is valid.
 
 use std::fs;
 use std::path::Path;
@@ -8,575 +8,696 @@ use mainstay_env_os::OsDisk;
 use mainstay_types::Index;
 use mainstay_wal::{read, valid_snapshots};
 
-use crate::fixture::{DirSpec, Directory, find, flip, overwrite, run, segments, tree};
+use crate::fixture::{
+    DataDirSpec, FailedCommand, TempDir, corrupt_key, find_in_file, flip_bit, is_data_leaf,
+    list_segments, overwrite_bytes, parse_page_id, read_all_files, run_etcdutl,
+};
 
 /// Runs `repair` without `--apply`, which must report damage, change nothing, and fail. Returns the
 /// output.
-fn dry_run(dir: &Path) -> String {
-    let before = tree(dir);
-    let (code, message, out) = run(dir, "repair --data-dir $D").failed();
+fn dry_run_repair(dir: &Path) -> String {
+    let files_before = read_all_files(dir);
+    let FailedCommand { code, message, stdout } =
+        run_etcdutl(dir, "repair --data-dir $D").expect_failure();
     assert_eq!(code, 1);
     assert!(message.contains("nothing was changed"), "{message}");
-    assert!(out.starts_with("damaged: "), "{out}");
-    assert!(tree(dir) == before, "the dry run changed something");
-    out
+    assert!(stdout.starts_with("damaged: "), "{stdout}");
+    assert!(read_all_files(dir) == files_before, "the dry run changed something");
+    stdout
 }
 
-/// Runs `repair --apply`. Afterwards no damage is left, and the originals still exist.
-fn apply(dir: &Path) -> String {
-    let before = tree(dir);
-    let out = run(dir, "repair --data-dir $D --apply").ok();
-    assert!(out.ends_with("repaired\n"), "{out}");
-    assert_eq!(run(dir, "repair --data-dir $D").ok(), "nothing is damaged\n");
-    run(dir, "verify --data-dir $D").ok();
-    let after = tree(dir);
-    for (path, bytes) in &before {
+/// Runs `repair --apply`, and asserts that no damage remains and the originals were preserved.
+fn apply_repair(dir: &Path) -> String {
+    let files_before = read_all_files(dir);
+    let stdout = run_etcdutl(dir, "repair --data-dir $D --apply").expect_success();
+    assert!(stdout.ends_with("repaired\n"), "{stdout}");
+    assert_eq!(run_etcdutl(dir, "repair --data-dir $D").expect_success(), "nothing is damaged\n");
+    run_etcdutl(dir, "verify --data-dir $D").expect_success();
+
+    let files_after = read_all_files(dir);
+    for (path, bytes) in &files_before {
         let name = path.file_name();
-        let kept = |(other, is): (&std::path::PathBuf, &Vec<u8>)| {
-            is == bytes
-                && (other == path
-                    || other.file_name() == name
-                    || other.extension().is_some_and(|e| e == "broken"))
+        let is_preserved_copy = |(other_path, contents): (&std::path::PathBuf, &Vec<u8>)| {
+            contents == bytes
+                && (other_path == path
+                    || other_path.file_name() == name
+                    || other_path.extension().is_some_and(|extension| extension == "broken"))
         };
-        assert!(after.iter().any(kept), "{} is gone", path.display());
+        assert!(files_after.iter().any(is_preserved_copy), "{} was not preserved", path.display());
     }
-    out
+    stdout
 }
 
-/// Returns the newest snapshot's index, and the indexes of the entries behind it.
-fn log(dir: &Path) -> (u64, Vec<u64>) {
+/// Returns the index of the newest snapshot and the indexes of the entries after it.
+fn read_log_indexes(dir: &Path) -> (u64, Vec<u64>) {
     let disk = OsDisk::new();
     let wal = dir.join("member/wal");
-    let marks = valid_snapshots(&disk, &wal).expect("a sound log");
-    let mark = marks.into_iter().max_by_key(|mark| mark.index).expect("the first mark");
-    let replay = read(&disk, &wal, &mark).expect("a sound log");
+    let marks = valid_snapshots(&disk, &wal).expect("the WAL is valid");
+    let mark =
+        marks.into_iter().max_by_key(|mark| mark.index).expect("the WAL has a snapshot record");
+    let replay = read(&disk, &wal, &mark).expect("the WAL is valid");
     assert!(replay.hard_state.commit >= mark.index);
     (mark.index.0, replay.entries.iter().map(|entry| entry.index.0).collect())
 }
 
 #[test]
-fn undamaged_directories_are_not_changed() {
-    for plan in
-        [DirSpec::default(), DirSpec { snapshots: vec![10, 30], applied: 35, ..DirSpec::default() }]
-    {
-        let directory = Directory::new();
-        plan.make(&directory.0);
-        let before = tree(&directory.0);
-        for line in ["repair --data-dir $D", "repair --data-dir $D --apply"] {
-            assert_eq!(run(&directory.0, line).ok(), "nothing is damaged\n");
+fn repair_leaves_undamaged_directory_unchanged() {
+    for spec in [
+        DataDirSpec::default(),
+        DataDirSpec { snapshots: vec![10, 30], applied: 35, ..DataDirSpec::default() },
+    ] {
+        let dir = spec.create();
+        let files_before = read_all_files(&dir);
+
+        for command in ["repair --data-dir $D", "repair --data-dir $D --apply"] {
+            assert_eq!(run_etcdutl(&dir, command).expect_success(), "nothing is damaged\n");
         }
-        assert!(tree(&directory.0) == before);
+        assert!(read_all_files(&dir) == files_before);
     }
 }
 
 #[test]
-fn a_torn_tail_is_cut() {
-    let directory = Directory::new();
-    DirSpec { applied: 38, ..DirSpec::default() }.make(&directory.0);
-    let segment = segments(&directory.0).pop().expect("a segment");
-    // The second half of the last save never reached the disk.
-    let at = find(&segment, b"key00040").expect("it is there");
-    let len = fs::metadata(&segment).expect("a file").len() as usize;
-    overwrite(&segment, at, &vec![0; len - at]);
-    let out = dry_run(&directory.0);
-    assert!(out.contains("a write of") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0).1.last(), Some(&39));
+fn repair_truncates_torn_log_tail() {
+    let dir = DataDirSpec { applied: 38, ..DataDirSpec::default() }.create();
+    let segment = list_segments(&dir).pop().expect("the WAL has a segment");
+
+    // Simulate a crash in which the second half of the last write never reached the disk.
+    let offset = find_in_file(&segment, b"key00040").expect("the file contains the key");
+    let len = fs::metadata(&segment).expect("read the file").len() as usize;
+    overwrite_bytes(&segment, offset, &vec![0; len - offset]);
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("a write of") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    let (_, entry_indexes) = read_log_indexes(&dir);
+    assert_eq!(entry_indexes.last(), Some(&39));
 }
 
 #[test]
-fn a_log_damaged_before_what_the_db_has_loses_nothing() {
+fn repair_loses_nothing_if_log_damage_precedes_applied_index() {
     for (storage, voters) in [(None, 1), (Some(mainstay_types::Version::major_minor(3, 7)), 3)] {
-        let directory = Directory::new();
-        let plan =
-            DirSpec { applied: 30, snapshots: vec![25], storage, voters, ..DirSpec::default() };
-        plan.make(&directory.0);
-        let segment = &segments(&directory.0)[0];
-        overwrite(segment, find(segment, b"key00020").expect("it is there"), b"KEY");
-        let out = dry_run(&directory.0);
-        assert!(out.contains("start a new log after index 30"), "{out}");
-        assert!(out.contains("with 10 entries") && out.contains("lost: nothing"), "{out}");
-        apply(&directory.0);
-        assert_eq!(log(&directory.0), (30, (31..=40).collect()));
+        let dir = DataDirSpec {
+            applied: 30,
+            snapshots: vec![25],
+            storage,
+            voters,
+            ..DataDirSpec::default()
+        }
+        .create();
+        let segment = &list_segments(&dir)[0];
+        corrupt_key(segment, b"key00020");
+
+        let stdout = dry_run_repair(&dir);
+        assert!(stdout.contains("start a new log after index 30"), "{stdout}");
+        assert!(stdout.contains("with 10 entries") && stdout.contains("lost: nothing"), "{stdout}");
+
+        apply_repair(&dir);
+        assert_eq!(read_log_indexes(&dir), (30, (31..=40).collect()));
     }
 }
 
 #[test]
-fn one_flipped_bit_loses_nothing() {
-    let directory = Directory::new();
-    DirSpec { applied: 30, voters: 3, ..DirSpec::default() }.make(&directory.0);
-    let segment = &segments(&directory.0)[0];
-    flip(segment, find(segment, b"key00035").expect("it is there") + 4, 1);
-    let out = dry_run(&directory.0);
-    assert!(out.contains("1 records of the log have one flipped bit"), "{out}");
-    assert!(out.contains("with 10 entries") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0), (30, (31..=40).collect()));
-    let log = run(&directory.0, "dump-logs $D").ok();
-    assert!(log.contains("put:<key:\"key00035\" "), "{log}");
+fn repair_corrects_single_flipped_bit_in_log() {
+    let dir = DataDirSpec { applied: 30, voters: 3, ..DataDirSpec::default() }.create();
+    let segment = &list_segments(&dir)[0];
+    flip_bit(
+        segment,
+        find_in_file(segment, b"key00035").expect("the file contains the key") + 4,
+        1,
+    );
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("1 records of the log have one flipped bit"), "{stdout}");
+    assert!(stdout.contains("with 10 entries") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    assert_eq!(read_log_indexes(&dir), (30, (31..=40).collect()));
+    let dump = run_etcdutl(&dir, "dump-logs $D").expect_success();
+    assert!(dump.contains("put:<key:\"key00035\" "), "{dump}");
 }
 
 #[test]
-fn a_log_damaged_behind_what_the_db_has_says_what_is_lost() {
-    for (voters, kept) in [(3, 34), (1, 34)] {
-        let directory = Directory::new();
-        DirSpec { applied: 30, voters, ..DirSpec::default() }.make(&directory.0);
-        let segment = &segments(&directory.0)[0];
-        overwrite(segment, find(segment, b"key00035").expect("it is there"), b"KEY");
-        let out = dry_run(&directory.0);
-        assert!(out.contains("lost: entries 35 to 40 of the log"), "{out}");
-        let warned = out.contains("warning: this is one of 3 voting members");
-        assert_eq!(warned, voters == 3, "{out}");
-        apply(&directory.0);
-        assert_eq!(log(&directory.0), (30, (31..=kept).collect()));
-        assert_eq!(directory.0.join("member/mainstay/forgotten").exists(), voters == 3);
+fn repair_reports_lost_entries_if_log_damage_follows_applied_index() {
+    for (voters, last_kept_index) in [(3, 34), (1, 34)] {
+        let dir = DataDirSpec { applied: 30, voters, ..DataDirSpec::default() }.create();
+        let segment = &list_segments(&dir)[0];
+        corrupt_key(segment, b"key00035");
+
+        let stdout = dry_run_repair(&dir);
+        assert!(stdout.contains("lost: entries 35 to 40 of the log"), "{stdout}");
+        let has_warning = stdout.contains("warning: this is one of 3 voting members");
+        assert_eq!(has_warning, voters == 3, "{stdout}");
+
+        apply_repair(&dir);
+        assert_eq!(read_log_indexes(&dir), (30, (31..=last_kept_index).collect()));
+        assert_eq!(dir.join("member/mainstay/forgotten").exists(), voters == 3);
     }
 }
 
 #[test]
-fn a_last_entry_with_a_damaged_kind_and_value_is_reported_as_lost() {
-    let directory = Directory::new();
-    DirSpec { applied: 39, ..DirSpec::default() }.make(&directory.0);
-    let segment = segments(&directory.0).pop().expect("a segment");
-    let key = find(&segment, b"key00040").expect("it is there");
-    let bytes = fs::read(&segment).expect("a file");
-    let begins =
-        |at: &usize, kind| at.is_multiple_of(8) && bytes[*at..].starts_with(&[8, kind, 16]);
-    let entry = (0..key).rfind(|at| begins(at, 2)).expect("the record of the entry");
-    overwrite(&segment, entry + 1, &[5]);
-    overwrite(&segment, key, b"KEY");
-    // The commit index must not give the entry away.
-    let state = (key..bytes.len()).find(|at| begins(at, 3)).expect("the last hard state");
-    overwrite(&segment, state + 3, &[bytes[state + 3] ^ 0x15]);
-    let out = dry_run(&directory.0);
-    assert!(out.contains("acknowledged entries from index 40 on"), "{out}");
+fn repair_reports_last_entry_as_lost_if_type_and_value_are_damaged() {
+    let dir = DataDirSpec { applied: 39, ..DataDirSpec::default() }.create();
+    let segment = list_segments(&dir).pop().expect("the WAL has a segment");
+    let key_offset = find_in_file(&segment, b"key00040").expect("the file contains the key");
+    let bytes = fs::read(&segment).expect("read the file");
+    // Records are 8-byte aligned and start with the type tag, the type and the CRC tag.
+    let is_record_start = |offset: &usize, kind| {
+        offset.is_multiple_of(8) && bytes[*offset..].starts_with(&[8, kind, 16])
+    };
+    let entry_offset = (0..key_offset)
+        .rfind(|offset| is_record_start(offset, 2))
+        .expect("an entry record precedes the key");
+    overwrite_bytes(&segment, entry_offset + 1, &[5]);
+    overwrite_bytes(&segment, key_offset, b"KEY");
+
+    // Damage the hard state too, so that its commit index does not reveal the lost entry.
+    let state_offset = (key_offset..bytes.len())
+        .find(|offset| is_record_start(offset, 3))
+        .expect("a hard state follows the key");
+    overwrite_bytes(&segment, state_offset + 3, &[bytes[state_offset + 3] ^ 0x15]);
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("acknowledged entries from index 40 on"), "{stdout}");
 }
 
 #[test]
-fn a_length_field_that_is_nonsense_is_passed_over() {
-    let directory = Directory::new();
-    DirSpec { applied: 39, ..DirSpec::default() }.make(&directory.0);
-    let segment = &segments(&directory.0)[0];
-    // Overwrite the header of entry 20, some twenty bytes before its key.
-    let at = find(segment, b"key00020").expect("it is there") - 48;
-    overwrite(segment, at - at % 8, &[0xff; 40]);
-    let out = dry_run(&directory.0);
-    assert!(out.contains("with 1 entries") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0), (39, vec![40]));
+fn repair_skips_record_with_invalid_length_field() {
+    let dir = DataDirSpec { applied: 39, ..DataDirSpec::default() }.create();
+    let segment = &list_segments(&dir)[0];
+    // Overwrite the record header of entry 20, which shortly precedes its key.
+    let offset = find_in_file(segment, b"key00020").expect("the file contains the key") - 48;
+    overwrite_bytes(segment, offset - offset % 8, &[0xff; 40]);
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("with 1 entries") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    assert_eq!(read_log_indexes(&dir), (39, vec![40]));
 }
 
 #[test]
-fn a_missing_segment_is_no_end() {
-    let directory = Directory::new();
-    DirSpec { entries: 400, applied: 390, value_bytes: 200, ..DirSpec::default() }
-        .make(&directory.0);
-    let all = segments(&directory.0);
-    assert!(all.len() > 3, "{} segments", all.len());
-    fs::remove_file(&all[1]).expect("removed");
-    let out = dry_run(&directory.0);
-    assert!(out.contains("with 10 entries") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0), (390, (391..=400).collect()));
+fn repair_keeps_entries_after_missing_segment() {
+    let dir =
+        DataDirSpec { entries: 400, applied: 390, value_bytes: 200, ..DataDirSpec::default() }
+            .create();
+    let wal_files = list_segments(&dir);
+    assert!(wal_files.len() > 3, "{} segments", wal_files.len());
+    fs::remove_file(&wal_files[1]).expect("remove the path");
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("with 10 entries") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    assert_eq!(read_log_indexes(&dir), (390, (391..=400).collect()));
 }
 
 #[test]
-fn the_db_ahead_of_a_log_that_was_cut_goes_on() {
-    let directory = Directory::new();
-    DirSpec { entries: 400, applied: 400, value_bytes: 200, ..DirSpec::default() }
-        .make(&directory.0);
-    fs::remove_file(segments(&directory.0).pop().expect("a segment")).expect("removed");
-    let out = dry_run(&directory.0);
-    assert!(out.contains("after index 400") && out.contains("lost: the end of the log"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0), (400, vec![]));
+fn repair_restarts_log_at_applied_index_if_last_segment_is_missing() {
+    let dir =
+        DataDirSpec { entries: 400, applied: 400, value_bytes: 200, ..DataDirSpec::default() }
+            .create();
+    fs::remove_file(list_segments(&dir).pop().expect("the WAL has a segment"))
+        .expect("remove the path");
+
+    let stdout = dry_run_repair(&dir);
+    assert!(
+        stdout.contains("after index 400") && stdout.contains("lost: the end of the log"),
+        "{stdout}"
+    );
+
+    apply_repair(&dir);
+    assert_eq!(read_log_indexes(&dir), (400, vec![]));
 }
 
 #[test]
-fn a_damaged_snap_is_put_aside() {
-    let directory = Directory::new();
-    DirSpec { snapshots: vec![10, 30], ..DirSpec::default() }.make(&directory.0);
+fn repair_renames_damaged_snap_file() {
+    let dir = DataDirSpec { snapshots: vec![10, 30], ..DataDirSpec::default() }.create();
     let name = format!("member/snap/{:016x}-{:016x}.snap", 2, 30);
-    flip(&directory.0.join(&name), 40, 5);
-    let out = dry_run(&directory.0);
-    assert!(out.contains(&format!("{name} at offset 0: expected data with crc")), "{out}");
-    assert!(out.contains(".broken") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert!(directory.0.join(name + ".broken").exists());
+    flip_bit(&dir.join(&name), 40, 5);
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains(&format!("{name} at offset 0: expected data with crc")), "{stdout}");
+    assert!(stdout.contains(".broken") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    assert!(dir.join(name + ".broken").exists());
 }
 
 #[test]
-fn the_only_snap_is_made_anew_from_the_db() {
-    let directory = Directory::new();
-    DirSpec {
+fn repair_regenerates_missing_snap_file_from_db() {
+    let dir = DataDirSpec {
         entries: 400,
         applied: 390,
         snapshots: vec![300],
         value_bytes: 200,
-        ..DirSpec::default()
+        ..DataDirSpec::default()
     }
-    .make(&directory.0);
+    .create();
+
     // Remove the oldest segments, so that the log no longer reaches back to its beginning.
-    for segment in &segments(&directory.0)[..2] {
-        fs::remove_file(segment).expect("removed");
+    for segment in &list_segments(&dir)[..2] {
+        fs::remove_file(segment).expect("remove the path");
     }
     let name = format!("member/snap/{:016x}-{:016x}.snap", 2, 300);
-    fs::remove_file(directory.0.join(name)).expect("removed");
-    let out = dry_run(&directory.0);
-    assert!(out.contains("after index 390") && out.contains("lost: nothing"), "{out}");
-    apply(&directory.0);
-    assert_eq!(log(&directory.0), (390, (391..=400).collect()));
-    assert!(directory.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 390)).exists());
+    fs::remove_file(dir.join(name)).expect("remove the path");
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains("after index 390") && stdout.contains("lost: nothing"), "{stdout}");
+
+    apply_repair(&dir);
+    assert_eq!(read_log_indexes(&dir), (390, (391..=400).collect()));
+    assert!(dir.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 390)).exists());
 }
 
 #[test]
-fn damaged_pages_of_the_db_are_left_out() {
-    let directory = Directory::new();
-    DirSpec { entries: 400, applied: 400, value_bytes: 200, ..DirSpec::restored() }
-        .make(&directory.0);
-    let pages = run(&directory.0, "bbolt pages $S").ok();
-    let leaf = |line: &&str| line.contains("leaf") && !line.contains("leaf       10 ");
-    let line = pages.lines().filter(leaf).nth(5).expect("a leaf");
-    let id: usize = line.split(' ').next().expect("an id").parse().expect("a number");
-    let db = directory.0.join("member/snap/db");
-    overwrite(&db, id * 4096, &[0xa5; 4096]);
-    let out = dry_run(&directory.0);
-    assert!(out.contains(&format!("at offset {}: page {id}", id * 4096)), "{out}");
-    assert!(out.contains("lost: revisions of the key space from "), "{out}");
-    let lost: Vec<&str> = out.lines().filter(|line| line.starts_with("lost: ")).collect();
-    let words: Vec<&str> = lost[0].split(' ').collect();
-    let number = |at: usize| -> u64 {
-        words[at].split('/').next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{out}"))
+fn repair_drops_only_rows_of_damaged_leaf() {
+    let dir =
+        DataDirSpec { entries: 400, applied: 400, value_bytes: 200, ..DataDirSpec::restored() }
+            .create();
+    let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
+    let line = pages
+        .lines()
+        .filter(|line| is_data_leaf(line))
+        .nth(5)
+        .expect("the database has a leaf page");
+    let id = parse_page_id(line);
+    let db = dir.join("member/snap/db");
+    overwrite_bytes(&db, id * 4096, &[0xa5; 4096]);
+
+    let stdout = dry_run_repair(&dir);
+    assert!(stdout.contains(&format!("at offset {}: page {id}", id * 4096)), "{stdout}");
+    assert!(stdout.contains("lost: revisions of the key space from "), "{stdout}");
+
+    let loss_lines: Vec<&str> = stdout.lines().filter(|line| line.starts_with("lost: ")).collect();
+    let words: Vec<&str> = loss_lines[0].split(' ').collect();
+    let parse_revision_at = |word_index: usize| -> u64 {
+        words[word_index]
+            .split('/')
+            .next()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_else(|| panic!("{stdout}"))
     };
-    let first = number(7);
-    let until = number(9);
-    assert!(first < until && until - first < 40, "{out}");
-    apply(&directory.0);
-    let rows = run(&directory.0, "dump-db iterate-bucket $D key").ok().lines().count() as u64;
-    assert_eq!(rows, 399 - (until - first), "what was said is lost, and nothing else");
+    let start_revision = parse_revision_at(7);
+    let end_revision = parse_revision_at(9);
+    assert!(start_revision < end_revision && end_revision - start_revision < 40, "{stdout}");
+
+    apply_repair(&dir);
+    let row_count =
+        run_etcdutl(&dir, "dump-db iterate-bucket $D key").expect_success().lines().count() as u64;
+    assert_eq!(
+        row_count,
+        399 - (end_revision - start_revision),
+        "exactly the reported rows are lost"
+    );
 }
 
 #[test]
-fn a_damaged_branch_loses_little_of_what_lies_under_it() {
-    let directory = Directory::new();
-    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::restored() }
-        .make(&directory.0);
-    let pages = run(&directory.0, "bbolt pages $S").ok();
-    let line = pages.lines().find(|line| line.contains("branch")).expect("a branch");
-    let id: usize = line.split(' ').next().expect("an id").parse().expect("a number");
-    overwrite(&directory.0.join("member/snap/db"), id * 4096 + 8, &[0xff; 8]);
-    let out = dry_run(&directory.0);
-    let rows = |text: &str| text.lines().count();
-    if out.contains("unreferenced pages") {
-        apply(&directory.0);
-        assert_eq!(rows(&run(&directory.0, "dump-db iterate-bucket $D key").ok()), 3999);
+fn repair_recovers_rows_under_damaged_branch_page() {
+    let dir =
+        DataDirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DataDirSpec::restored() }
+            .create();
+    let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
+    let line =
+        pages.lines().find(|line| line.contains("branch")).expect("the database has a branch page");
+    let id = parse_page_id(line);
+    overwrite_bytes(&dir.join("member/snap/db"), id * 4096 + 8, &[0xff; 8]);
+
+    let stdout = dry_run_repair(&dir);
+    let count_rows = |text: &str| text.lines().count();
+    if stdout.contains("unreferenced pages") {
+        apply_repair(&dir);
+        assert_eq!(
+            count_rows(&run_etcdutl(&dir, "dump-db iterate-bucket $D key").expect_success()),
+            3999
+        );
     } else {
-        // The bucket's root or last branch is damaged, so the keys behind it are unknown.
-        assert!(out.contains("to the last"), "{out}");
+        // The bucket's root or last branch is damaged, so the lost range has no upper bound.
+        assert!(stdout.contains("to the last"), "{stdout}");
     }
 }
 
 #[test]
-fn irreparable_directories_are_refused() {
-    let no_log = Directory::new();
-    DirSpec::default().make(&no_log.0);
-    fs::remove_dir_all(no_log.0.join("member/wal")).expect("removed");
-    let no_db = Directory::new();
-    DirSpec::restored().make(&no_db.0);
-    fs::remove_file(no_db.0.join("member/snap/db")).expect("removed");
-    let no_meta = Directory::new();
-    DirSpec::restored().make(&no_meta.0);
-    overwrite(&no_meta.0.join("member/snap/db"), 0, &[0; 8192]);
-    let old = Directory::new();
-    let plan = DirSpec { voters: 3, applied: 10, snapshots: vec![30], ..DirSpec::default() };
-    plan.make(&old.0);
-    let segment = &segments(&old.0)[0];
-    overwrite(segment, find(segment, b"key00020").expect("it is there"), b"KEY");
-    for (directory, want) in [
-        (no_log, "there is no log"),
-        (no_db, "there is no database file"),
-        (no_meta, "neither meta page"),
-        (old, "the database is older than the snapshot"),
+fn repair_rejects_irreparable_directories_without_changes() {
+    let dir_without_log = DataDirSpec::default().create();
+    fs::remove_dir_all(dir_without_log.join("member/wal")).expect("remove the path");
+
+    let dir_without_db = DataDirSpec::restored().create();
+    fs::remove_file(dir_without_db.join("member/snap/db")).expect("remove the path");
+
+    let dir_without_meta = DataDirSpec::restored().create();
+    overwrite_bytes(&dir_without_meta.join("member/snap/db"), 0, &[0; 8192]);
+
+    let stale_db_dir =
+        DataDirSpec { voters: 3, applied: 10, snapshots: vec![30], ..DataDirSpec::default() }
+            .create();
+    let segment = &list_segments(&stale_db_dir)[0];
+    corrupt_key(segment, b"key00020");
+
+    for (dir, expected) in [
+        (dir_without_log, "there is no log"),
+        (dir_without_db, "there is no database file"),
+        (dir_without_meta, "neither meta page"),
+        (stale_db_dir, "the database is older than the snapshot"),
     ] {
-        for line in ["repair --data-dir $D", "repair --data-dir $D --apply"] {
-            let before = tree(&directory.0);
-            let (code, message, out) = run(&directory.0, line).failed();
+        for command in ["repair --data-dir $D", "repair --data-dir $D --apply"] {
+            let files_before = read_all_files(&dir);
+            let FailedCommand { code, message, stdout } =
+                run_etcdutl(&dir, command).expect_failure();
             assert!(code == 1 && message.contains("cannot be repaired"), "{message}");
-            assert!(out.contains("refused: ") && out.contains(want), "{out}");
-            assert!(tree(&directory.0) == before, "{want}: something changed");
+            assert!(stdout.contains("refused: ") && stdout.contains(expected), "{stdout}");
+            assert!(read_all_files(&dir) == files_before, "{expected}: something changed");
         }
     }
-    let none = Directory::new();
-    assert!(run(&none.0, "repair --data-dir $D").failed().1.contains("not a data directory"));
 }
 
 #[test]
-fn the_log_may_lie_elsewhere() {
-    let directory = Directory::new();
-    DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
-    let elsewhere = Directory::new();
-    let wal = elsewhere.0.join("wal");
-    let segment = segments(&directory.0).remove(0);
-    overwrite(&segment, find(&segment, b"key00020").expect("it is there"), b"KEY");
-    fs::rename(directory.0.join("member/wal"), &wal).expect("moved");
-    let line = format!("repair --data-dir $D --wal-dir {} --apply", wal.display());
-    let out = run(&directory.0, &line).ok();
-    assert!(out.contains("lost: nothing"), "{out}");
-    let marks = valid_snapshots(&OsDisk::new(), &wal).expect("a sound log");
+fn repair_rejects_empty_directory() {
+    let empty_dir = TempDir::new();
+    assert!(
+        run_etcdutl(&empty_dir, "repair --data-dir $D")
+            .expect_failure()
+            .message
+            .contains("not a data directory")
+    );
+}
+
+#[test]
+fn repair_supports_separate_wal_dir() {
+    let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+    let wal_parent = TempDir::new();
+    let wal = wal_parent.join("wal");
+    let segment = list_segments(&dir).remove(0);
+    corrupt_key(&segment, b"key00020");
+    fs::rename(dir.join("member/wal"), &wal).expect("move the WAL");
+
+    let command = format!("repair --data-dir $D --wal-dir {} --apply", wal.display());
+    let stdout = run_etcdutl(&dir, &command).expect_success();
+    assert!(stdout.contains("lost: nothing"), "{stdout}");
+    let marks = valid_snapshots(&OsDisk::new(), &wal).expect("the WAL is valid");
     assert!(marks.iter().any(|mark| mark.index == Index(30)));
 }
 
-/// Returns the paths of the db and of its new page checksums.
+/// Generates page checksums for the database. Returns the database path and the checksum path.
 fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
     use mainstay_backend::{Backend, ChecksumConfig, OpenOptions};
     use mainstay_types::{ClusterId, MemberId};
+
     let db = dir.join("member/snap/db");
-    let path = dir.join("member/mainstay/pages");
-    let sums =
-        ChecksumConfig { path: path.clone(), cluster: ClusterId(1), member: MemberId(1), seed: 0 };
-    let options = OpenOptions { checksums: Some(sums), ..OpenOptions::default() };
+    let checksum_path = dir.join("member/mainstay/pages");
+    let config = ChecksumConfig {
+        path: checksum_path.clone(),
+        cluster: ClusterId(1),
+        member: MemberId(1),
+        seed: 0,
+    };
+    let options = OpenOptions { checksums: Some(config), ..OpenOptions::default() };
     let disk = std::sync::Arc::new(OsDisk::new());
-    drop(Backend::open(disk, &db, options, &mut |_, _, _| {}).expect("a db"));
-    (db, path)
+    drop(Backend::open(disk, &db, options, &mut |_, _, _| {}).expect("open the database"));
+    (db, checksum_path)
 }
 
 #[test]
-fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::restored() }.make(dir);
+fn repair_verifies_checksums_of_leaves_under_damaged_branch() {
+    let dir =
+        &DataDirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DataDirSpec::restored() }
+            .create();
     let (db, _) = add_checksums(dir);
-    let bytes = fs::read(&db).expect("a db");
+    let bytes = fs::read(&db).expect("open the database");
+
+    // A page has its flags at offset 8, its item count at 10 and its overflow count at 12.
     let is_branch = |id: &usize| bytes[id * 4096 + 8] == 1;
-    let first_child =
-        |id: usize| usize::from_le_bytes(*bytes[id * 4096 + 24..].first_chunk().expect("a page"));
-    // Older versions of the root lie on free pages.
+    let first_child = |id: usize| {
+        usize::from_le_bytes(*bytes[id * 4096 + 24..].first_chunk().expect("the page is complete"))
+    };
+    // There may be several roots, because free pages still hold older versions.
     let roots: Vec<_> = (2..bytes.len() / 4096)
         .filter(is_branch)
         .filter(|id| is_branch(&first_child(*id)))
         .collect();
-    let leaf = first_child(first_child(roots[0])) * 4096;
-    let value = bytes[leaf..].windows(9).position(|it| it == [b'v'; 9]).expect("a value");
-    overwrite(&db, leaf + value, b"rotten");
-    // A wrong number of further pages must not hide the next leaves.
-    overwrite(&db, leaf + 12, &[64]);
-    roots.iter().for_each(|root| overwrite(&db, root * 4096 + 8, &[0xff; 8]));
-    assert!(apply(dir).contains("--bump-revision"));
-    let rows = run(dir, "dump-db iterate-bucket $D key").ok().lines().count();
-    assert_eq!(rows, 3999 - usize::from(bytes[leaf + 10]), "only the rotten leaf is lost");
-    assert_eq!(find(&db, b"rotten"), None);
+
+    let leaf_offset = first_child(first_child(roots[0])) * 4096;
+    let value_offset = bytes[leaf_offset..]
+        .windows(9)
+        .position(|window| window == [b'v'; 9])
+        .expect("the database contains the value");
+    overwrite_bytes(&db, leaf_offset + value_offset, b"rotten");
+    // A wrong overflow count must not cause the following leaves to be skipped.
+    overwrite_bytes(&db, leaf_offset + 12, &[64]);
+    for root in roots {
+        overwrite_bytes(&db, root * 4096 + 8, &[0xff; 8]);
+    }
+
+    assert!(apply_repair(dir).contains("--bump-revision"));
+    let row_count =
+        run_etcdutl(dir, "dump-db iterate-bucket $D key").expect_success().lines().count();
+    assert_eq!(
+        row_count,
+        3999 - usize::from(bytes[leaf_offset + 10]),
+        "only the damaged leaf is lost"
+    );
+    assert_eq!(find_in_file(&db, b"rotten"), None);
 }
 
 #[test]
-fn repair_restarts_the_log_at_a_db_older_than_the_snapshot() {
+fn repair_restarts_log_if_db_is_older_than_snapshot() {
     for voters in [1, 3] {
-        let directory = Directory::new();
-        let dir = &directory.0;
-        DirSpec { applied: 10, snapshots: vec![30], voters, ..DirSpec::default() }.make(dir);
-        let (_, message, _) = run(dir, "recover $D").failed();
+        let dir =
+            &DataDirSpec { applied: 10, snapshots: vec![30], voters, ..DataDirSpec::default() }
+                .create();
+        let message = run_etcdutl(dir, "recover $D").expect_failure().message;
         assert!(message.contains("older than its log"), "{message}");
 
-        assert!(dry_run(dir).contains("lost: nothing"));
-        apply(dir);
-        assert_eq!(log(dir), (10, (11..=40).collect()));
+        assert!(dry_run_repair(dir).contains("lost: nothing"));
+        apply_repair(dir);
+        assert_eq!(read_log_indexes(dir), (10, (11..=40).collect()));
     }
 }
 
 #[test]
-fn repair_replays_a_complete_log_if_the_snap_directory_is_missing() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { snapshots: vec![30], ..DirSpec::default() }.make(dir);
-    fs::remove_dir_all(dir.join("member/snap")).expect("removed");
+fn repair_replays_whole_log_if_snap_directory_is_missing() {
+    let dir = &DataDirSpec { snapshots: vec![30], ..DataDirSpec::default() }.create();
+    fs::remove_dir_all(dir.join("member/snap")).expect("remove the path");
 
-    assert!(dry_run(dir).contains("lost: nothing"));
-    apply(dir);
-    assert_eq!(log(dir), (0, (1..=40).collect()));
+    assert!(dry_run_repair(dir).contains("lost: nothing"));
+    apply_repair(dir);
+    assert_eq!(read_log_indexes(dir), (0, (1..=40).collect()));
 }
 
 /// A changed value still looks valid. Only the member's page checksums reveal the damage, and all
 /// tools that would copy the value check them.
 #[test]
-fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { applied: 38, value_bytes: 700, ..DirSpec::restored() }.make(dir);
-    let (db, path) = add_checksums(dir);
-    run(dir, "verify --data-dir $D").ok();
-    assert_eq!(run(dir, "repair --data-dir $D").ok(), "nothing is damaged\n");
-    let at = find(&db, &[b'v'; 300]).expect("a value");
-    flip(&db, at + 100, 1);
-    for line in [
+fn page_checksums_detect_flipped_bit_in_value() {
+    let dir = &DataDirSpec { applied: 38, value_bytes: 700, ..DataDirSpec::restored() }.create();
+    let (db, checksum_path) = add_checksums(dir);
+    run_etcdutl(dir, "verify --data-dir $D").expect_success();
+    assert_eq!(run_etcdutl(dir, "repair --data-dir $D").expect_success(), "nothing is damaged\n");
+
+    let offset = find_in_file(&db, &[b'v'; 300]).expect("the database contains the value");
+    flip_bit(&db, offset + 100, 1);
+    for command in [
         "verify --data-dir $D",
         "defrag --data-dir $D",
         "recover $D",
         "migrate --data-dir $D --target-version 3.6",
         "snapshot restore $S --skip-hash-check --data-dir $D/restored",
     ] {
-        let (_, message, _) = run(dir, line).failed();
-        assert!(message.contains("checksum"), "{line}: {message}");
+        let message = run_etcdutl(dir, command).expect_failure().message;
+        assert!(message.contains("checksum"), "{command}: {message}");
     }
-    let out = dry_run(dir);
-    assert!(out.contains("checksum") && out.contains("lost: revisions"), "{out}");
-    fs::write(dir.join("member/mainstay/damaged"), "").expect("the marker of its member");
-    apply(dir);
+
+    let stdout = dry_run_repair(dir);
+    assert!(stdout.contains("checksum") && stdout.contains("lost: revisions"), "{stdout}");
+
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("write the damage marker");
+    apply_repair(dir);
+
     // Without checksums the damage cannot be detected.
-    flip(&db, find(&db, &[b'v'; 300]).expect("a value") + 100, 1);
-    assert!(!path.exists(), "the checksums belonged to the old db");
-    run(dir, "verify --data-dir $D").ok();
+    flip_bit(
+        &db,
+        find_in_file(&db, &[b'v'; 300]).expect("the database contains the value") + 100,
+        1,
+    );
+    assert!(!checksum_path.exists(), "the checksums belonged to the old db");
+    run_etcdutl(dir, "verify --data-dir $D").expect_success();
 }
 
 #[test]
-fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec::restored().make(dir);
-    fs::create_dir_all(dir.join("member/mainstay")).expect("made");
-    fs::write(dir.join("member/mainstay/damaged"), "").expect("written");
-    for line in [
+fn commands_reject_db_with_damage_marker_and_no_checksums() {
+    let dir = &DataDirSpec::restored().create();
+    fs::create_dir_all(dir.join("member/mainstay")).expect("create the directory");
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("write the file");
+
+    for command in [
         "repair --data-dir $D",
         "defrag --data-dir $D",
         "recover $D",
         "snapshot restore $S --skip-hash-check --data-dir $D/restored",
     ] {
-        let (_, message, out) = run(dir, line).failed();
-        assert!((out + &message).contains("detected damage"), "{line}: {message}");
+        let FailedCommand { message, stdout, .. } = run_etcdutl(dir, command).expect_failure();
+        assert!((stdout + &message).contains("detected damage"), "{command}: {message}");
     }
+
     let db = dir.join("member/snap/db");
-    flip(&db, find(&db, &[b'v'; 50]).expect("a value") / 4096 * 4096 + 8, 6);
-    let (_, message, out) = run(dir, "repair --data-dir $D --apply").failed();
-    assert!((out + &message).contains("detected damage"), "beside a broken page header: {message}");
+    let page_offset =
+        find_in_file(&db, &[b'v'; 50]).expect("the database contains the value") / 4096 * 4096;
+    flip_bit(&db, page_offset + 8, 6);
+    let FailedCommand { message, stdout, .. } =
+        run_etcdutl(dir, "repair --data-dir $D --apply").expect_failure();
+    assert!(
+        (stdout + &message).contains("detected damage"),
+        "with a damaged page header: {message}"
+    );
 }
 
 #[test]
-fn a_log_that_ends_before_its_db_may_have_lost_more() {
-    let short = Directory::new();
-    let whole = Directory::new();
-    DirSpec { entries: 30, applied: 30, voters: 3, ..DirSpec::default() }.make(&short.0);
-    DirSpec { applied: 35, voters: 3, ..DirSpec::default() }.make(&whole.0);
-    fs::copy(whole.0.join("member/snap/db"), short.0.join("member/snap/db")).expect("copied");
-    let out = dry_run(&short.0);
-    assert!(out.contains("lost: the end of the log") && out.contains("add it again"), "{out}");
+fn repair_reports_lost_log_tail_if_db_is_ahead_of_log() {
+    let short_log_dir =
+        DataDirSpec { entries: 30, applied: 30, voters: 3, ..DataDirSpec::default() }.create();
+    let full_log_dir = DataDirSpec { applied: 35, voters: 3, ..DataDirSpec::default() }.create();
+    fs::copy(full_log_dir.join("member/snap/db"), short_log_dir.join("member/snap/db"))
+        .expect("copy the database");
+
+    let stdout = dry_run_repair(&short_log_dir);
+    assert!(
+        stdout.contains("lost: the end of the log") && stdout.contains("add it again"),
+        "{stdout}"
+    );
 }
 
-/// A member of 3.7 starts without the file, and 3.8 writes none.
+/// etcd 3.7 can start without a `.snap` file, and 3.8 no longer writes one.
 #[test]
-fn a_directory_of_3_7_needs_no_snap_file() {
-    let directory = Directory::new();
+fn missing_snap_file_is_not_damage_with_storage_version_3_7() {
     let storage = Some(mainstay_types::Version::major_minor(3, 7));
-    let plan =
-        DirSpec { entries: 400, applied: 390, value_bytes: 200, storage, ..DirSpec::default() };
-    DirSpec { snapshots: vec![300], ..plan }.make(&directory.0);
-    for segment in &segments(&directory.0)[..2] {
-        fs::remove_file(segment).expect("removed");
+    let spec = DataDirSpec {
+        entries: 400,
+        applied: 390,
+        value_bytes: 200,
+        storage,
+        ..DataDirSpec::default()
+    };
+    let dir = DataDirSpec { snapshots: vec![300], ..spec }.create();
+    for segment in &list_segments(&dir)[..2] {
+        fs::remove_file(segment).expect("remove the path");
     }
     let name = format!("member/snap/{:016x}-{:016x}.snap", 2, 300);
-    fs::remove_file(directory.0.join(name)).expect("removed");
-    assert_eq!(run(&directory.0, "repair --data-dir $D").ok(), "nothing is damaged\n");
-    run(&directory.0, "verify --data-dir $D").ok();
-    let out = run(&directory.0, "check v2store --data-dir $D").ok();
-    assert_eq!(out, "No custom content found in v2store.\n");
+    fs::remove_file(dir.join(name)).expect("remove the path");
+
+    assert_eq!(run_etcdutl(&dir, "repair --data-dir $D").expect_success(), "nothing is damaged\n");
+    run_etcdutl(&dir, "verify --data-dir $D").expect_success();
+    let stdout = run_etcdutl(&dir, "check v2store --data-dir $D").expect_success();
+    assert_eq!(stdout, "No custom content found in v2store.\n");
 }
 
 #[test]
-fn a_value_that_looks_like_a_leaf_gives_no_rows() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { value_bytes: 20_000, ..DirSpec::restored() }.make(dir);
+fn repair_recovers_no_rows_from_value_that_resembles_leaf_page() {
+    let dir = &DataDirSpec { value_bytes: 20_000, ..DataDirSpec::restored() }.create();
     let db = dir.join("member/snap/db");
-    let pages = run(dir, "bbolt pages $S").ok();
-    let mut bytes = fs::read(&db).expect("a db");
+    let pages = run_etcdutl(dir, "bbolt pages $S").expect_success();
+    let mut bytes = fs::read(&db).expect("open the database");
     let leaves = pages.lines().filter(|line| line.contains("leaf"));
     let mut ids = leaves.filter_map(|line| line.split(' ').next()?.parse::<usize>().ok());
-    let id = ids.find(|id| bytes[id * 4096 + 12] > 1).expect("a leaf of several pages");
-    // The second page gets a copy of the first, with only the first row and without its value.
-    let first = id * 4096;
-    let second = (id + 1) * 4096;
-    bytes.copy_within(first..second, second);
-    bytes[second..][..8].copy_from_slice(&(id as u64 + 1).to_le_bytes());
-    bytes[second + 10..][..6].copy_from_slice(&[1, 0, 0, 0, 0, 0]);
-    bytes[second + 28..][..4].fill(0);
-    fs::write(&db, bytes).expect("written");
+    let id = ids.find(|id| bytes[id * 4096 + 12] > 1).expect("a leaf has overflow pages");
+
+    // Forge a leaf in the overflow page: a copy of the first page with one row and no value.
+    let leaf_offset = id * 4096;
+    let overflow_offset = (id + 1) * 4096;
+    bytes.copy_within(leaf_offset..overflow_offset, overflow_offset);
+    bytes[overflow_offset..][..8].copy_from_slice(&(id as u64 + 1).to_le_bytes());
+    bytes[overflow_offset + 10..][..6].copy_from_slice(&[1, 0, 0, 0, 0, 0]);
+    bytes[overflow_offset + 28..][..4].fill(0);
+    fs::write(&db, bytes).expect("write the file");
     add_checksums(dir);
-    let intact = fs::read(&db).expect("a db");
-    flip(&db, first + 2_000, 1);
-    for branch in (0..intact.len()).step_by(4096).filter(|at| intact[at + 8] == 1) {
-        flip(&db, branch + 4_095, 1);
+    let intact_bytes = fs::read(&db).expect("open the database");
+
+    // Damage the original leaf and all branches, so that the repair searches for orphans.
+    flip_bit(&db, leaf_offset + 2_000, 1);
+    for branch_offset in
+        (0..intact_bytes.len()).step_by(4096).filter(|offset| intact_bytes[offset + 8] == 1)
+    {
+        flip_bit(&db, branch_offset + 4_095, 1);
     }
-    let others = 39 - intact[first + 10];
-    assert!(dry_run(dir).contains(&format!(" {others} rows of the lost part")));
-    fs::write(&db, intact).expect("written");
-    overwrite(&db, first, &[0; 16]);
-    assert!(!dry_run(dir).contains("unreferenced pages"));
+    let recovered_rows = 39 - intact_bytes[leaf_offset + 10];
+    assert!(dry_run_repair(dir).contains(&format!(" {recovered_rows} rows of the lost part")));
+
+    // Erase the original leaf's header, so that its overflow count is unknown.
+    fs::write(&db, intact_bytes).expect("write the file");
+    overwrite_bytes(&db, leaf_offset, &[0; 16]);
+    assert!(!dry_run_repair(dir).contains("unreferenced pages"));
 }
 
 #[test]
-fn a_db_is_restored_however_the_paths_are_spelled() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec::default().make(dir);
-    std::os::unix::fs::symlink(dir, dir.join("link")).expect("a link");
+fn restore_accepts_paths_with_dots_and_symlinks() {
+    let dir: &Path = &DataDirSpec::default().create();
+    std::os::unix::fs::symlink(dir, dir.join("link")).expect("create the symlink");
+
     for paths in ["$D/a/.", "$D/b --wal-dir $D/link/b/wal", "$D/c --wal-dir $D/c/../w"] {
-        run(dir, &format!("snapshot restore $S --skip-hash-check --data-dir {paths}")).ok();
+        run_etcdutl(dir, &format!("snapshot restore $S --skip-hash-check --data-dir {paths}"))
+            .expect_success();
     }
     assert!(dir.join("b/wal").exists() && dir.join("w").exists());
 }
 
-/// To a CRC, a wrong checksum before a record looks like a flipped bit in its first four bytes.
+/// The CRCs are chained, so a damaged CRC looks like a flipped bit in the first four bytes of the
+/// next record. The repair must not "correct" that record.
 #[test]
-fn a_damaged_checksum_changes_no_record() {
-    let directory = Directory::new();
-    DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
-    let content = |dir: &Path| {
+fn repair_of_damaged_crc_alters_no_record() {
+    let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+    let read_log = |dir: &Path| {
         let disk = OsDisk::new();
         let wal = dir.join("member/wal");
-        let mark = valid_snapshots(&disk, &wal).expect("a sound log").pop().expect("a mark");
-        let mut replay = read(&disk, &wal, &mark).expect("a sound log");
+        let mark = valid_snapshots(&disk, &wal)
+            .expect("the WAL is valid")
+            .pop()
+            .expect("the WAL has a snapshot record");
+        let mut replay = read(&disk, &wal, &mark).expect("the WAL is valid");
         replay.entries.retain(|entry| entry.index.0 > 30);
         (replay.metadata, replay.hard_state, replay.entries)
     };
-    let wanted = content(&directory.0);
-    let segment = &segments(&directory.0)[0];
-    let bytes = fs::read(segment).expect("a file");
-    let key = find(segment, b"key00035").unwrap();
-    let record = |kind| {
-        let begins = |at: &usize| at.is_multiple_of(8) && bytes[*at..].starts_with(&[8, kind, 16]);
-        (0..key).rfind(begins).expect("a record of this kind")
+    let expected_log = read_log(&dir);
+
+    let segment = &list_segments(&dir)[0];
+    let bytes = fs::read(segment).expect("read the file");
+    let key_offset = find_in_file(segment, b"key00035").unwrap();
+    let find_record = |kind| {
+        let is_record_start = |offset: &usize| {
+            offset.is_multiple_of(8) && bytes[*offset..].starts_with(&[8, kind, 16])
+        };
+        (0..key_offset).rfind(is_record_start).expect("a record of this type precedes the key")
     };
-    // Metadata, an entry, a hard state, and the checksum at the head.
+
+    // The record types are metadata (1), entry (2), hard state (3) and initial CRC (4).
     for (kind, bit) in [1, 2, 3, 4].into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
-        let directory = Directory::new();
-        DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
-        // The checksum at the head has one byte. A flip in the second byte of another one looks like
-        // a flip in the value of the next record's first field.
-        flip(&segments(&directory.0)[0], record(kind) + if kind == 4 { 3 } else { 4 }, bit + 1);
-        assert!(dry_run(&directory.0).contains("lost: nothing"), "kind {kind}");
-        apply(&directory.0);
-        assert!(content(&directory.0) == wanted, "kind {kind}, bit {bit}");
+        let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+
+        // The initial CRC is one byte long. In the other CRCs, flip the second byte, which
+        // looks like a flip in the value of the next record's first field.
+        let crc_offset = find_record(kind) + if kind == 4 { 3 } else { 4 };
+        flip_bit(&list_segments(&dir)[0], crc_offset, bit + 1);
+
+        assert!(dry_run_repair(&dir).contains("lost: nothing"), "kind {kind}");
+        apply_repair(&dir);
+        assert!(read_log(&dir) == expected_log, "kind {kind}, bit {bit}");
     }
 }
 
 #[test]
-fn repair_replays_a_complete_log_if_recorded_damage_cannot_be_located() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec::default().make(dir);
-    fs::create_dir_all(dir.join("member/mainstay")).expect("made");
-    fs::write(dir.join("member/mainstay/damaged"), "").expect("written");
+fn repair_replays_whole_log_if_recorded_damage_cannot_be_located() {
+    let dir = &DataDirSpec::default().create();
+    fs::create_dir_all(dir.join("member/mainstay")).expect("create the directory");
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("write the file");
 
-    assert!(apply(dir).contains("replays the whole log"));
+    assert!(apply_repair(dir).contains("replays the whole log"));
 }
 
 #[test]
-fn repair_reports_a_truncated_log_that_is_ahead_of_the_db() {
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { applied: 20, ..DirSpec::default() }.make(dir);
-    let segment = &segments(dir)[0];
-    let len = find(segment, b"key00030").expect("it is there");
-    fs::write(segment, &fs::read(segment).expect("a file")[..len]).expect("written");
+fn repair_reports_loss_if_log_is_truncated_after_applied_index() {
+    let dir = &DataDirSpec { applied: 20, ..DataDirSpec::default() }.create();
+    let segment = &list_segments(dir)[0];
+    let len = find_in_file(segment, b"key00030").expect("the file contains the key");
+    fs::write(segment, &fs::read(segment).expect("read the file")[..len]).expect("write the file");
 
-    assert!(dry_run(dir).contains("acknowledged entries from index 30 on"));
-    apply(dir);
-    assert_eq!(log(dir), (20, (21..=29).collect()));
+    assert!(dry_run_repair(dir).contains("acknowledged entries from index 30 on"));
+    apply_repair(dir);
+    assert_eq!(read_log_indexes(dir), (20, (21..=29).collect()));
 }

@@ -1,0 +1,480 @@
+//! Opens an archive or a snapshot file, and rebuilds the key space at a given point in time.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use indicatif::ProgressDrawTarget;
+use mainstay_apply::Machine;
+use mainstay_apply::quota::Quota;
+use mainstay_archive::{
+    Archive, ArchiveError, Progress, Replay, Target, Timeline, choose, format_time,
+};
+use mainstay_backend::OpenOptions;
+use mainstay_cli::archive::{Moment, Scratch, Source};
+use mainstay_encryption::Keys;
+use mainstay_env::Disk;
+use mainstay_env_os::OsDisk;
+use mainstay_kube_objects::printable_text;
+use mainstay_mvcc::View;
+use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
+
+use super::selection::Selector;
+use crate::scratch::ScratchFile;
+
+/// Maximum number of keys fetched by one range request.
+const KEYS_PER_PAGE: i64 = 1000;
+/// How far a target time may be past the last confirmed time without a warning. The archiving
+/// member confirms once per second that it has all writes.
+const UNCONFIRMED_MS_MAX: u64 = 2000;
+/// How long to wait for a running cluster to archive a revision.
+const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the path in `flag`, falling back to the environment variable that a member would use.
+fn path_from_flag_or_env(flag: Option<&PathBuf>, variable: &str) -> Option<PathBuf> {
+    flag.cloned()
+        .or_else(|| std::env::var_os(variable).filter(|value| !value.is_empty()).map(Into::into))
+}
+
+fn archive_url(source: &Source) -> anyhow::Result<String> {
+    let url = source.url.clone().or_else(|| std::env::var("ETCD_ARCHIVE_URL").ok());
+    url.context("specify the URL of the archive, or pass --kubeadm on a kubeadm host")
+}
+
+pub(super) fn open_archive(source: &Source) -> anyhow::Result<Archive> {
+    let keys = Keys::new(
+        path_from_flag_or_env(source.archive_keys.as_ref(), "ETCD_ARCHIVE_KEYS").as_deref(),
+    );
+    keys.check()?;
+
+    let config = path_from_flag_or_env(source.archive_config.as_ref(), "ETCD_ARCHIVE_CONFIG");
+    let url = match archive_url(source)? {
+        path if Path::new(&path).is_dir() => {
+            format!("file://{}", std::path::absolute(path)?.display())
+        }
+        url => url,
+    };
+    Ok(mainstay_archive_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
+}
+
+pub(super) fn replay_target(moment: Moment) -> anyhow::Result<Target> {
+    match moment {
+        Moment { to_time: Some(time), .. } => Ok(Target::Time(time.0)),
+        Moment { to_revision: Some(revision), .. } => Ok(Target::Revision(revision)),
+        Moment { latest: true, .. } => Ok(Target::Latest),
+        _ => bail!("specify one of --to-time, --to-revision or --latest"),
+    }
+}
+
+/// Returns a warning if the replayed state may be missing writes from before the target time.
+pub(super) fn staleness_warning(replay: &Replay, target: Target) -> Option<String> {
+    let Target::Time(target_ms) = target else { return None };
+    let position = replay.reached();
+    let unconfirmed_ms = target_ms.saturating_sub(position.complete_until);
+
+    (unconfirmed_ms > UNCONFIRMED_MS_MAX).then(|| {
+        format!(
+            "the archive does not show which revision the cluster had at {target}, because \
+             the member that wrote it was down or disconnected. It is revision {} of {}, or a \
+             later one: find it with archive changes, then pass --to-revision",
+            position.revision,
+            format_time(position.time.max(position.complete_until)),
+        )
+    })
+}
+
+pub(super) fn create_scratch_file(scratch: &Scratch) -> anyhow::Result<ScratchFile> {
+    if let Some(directory) = &scratch.dir {
+        // If this fails, creating the file below reports the error.
+        let _ = mainstay_env_os::create_private_directory(directory);
+    }
+    ScratchFile::new(scratch.dir.as_deref())
+}
+
+/// Returns a callback that draws a progress bar on the terminal. Dropping it removes the bar.
+pub(super) fn replay_progress() -> Progress {
+    let bar = mainstay_cli::progress::bytes("replaying", 0, ProgressDrawTarget::stderr());
+    Arc::new(move |bytes, total| {
+        bar.set_length(total);
+        bar.set_position(bytes);
+    })
+}
+
+pub(super) fn warn(message: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable_text(&message.to_string()));
+}
+
+/// An open archive together with the timelines that it contains.
+pub(super) struct ArchiveReader {
+    pub(super) archive: Archive,
+    pub(super) disk: Arc<dyn Disk>,
+    /// The readable timelines, in ascending order.
+    pub(super) timelines: Vec<Timeline>,
+    /// The numbers of the timelines that have a base but cannot be read.
+    unreadable_numbers: Vec<u32>,
+    /// The timeline selected with `--timeline`.
+    requested_number: Option<u32>,
+}
+
+impl ArchiveReader {
+    pub(super) fn new(source: &Source) -> anyhow::Result<ArchiveReader> {
+        let archive = open_archive(source)?;
+        let mut timelines = Vec::new();
+        let mut failures = Vec::new();
+        for number in archive.timelines()? {
+            match Timeline::read(&archive, number) {
+                Err(error) => failures.push((number, error)),
+                Ok(timeline) => timelines.extend(timeline),
+            }
+        }
+
+        // An error is fatal if it affects the requested timeline, or if none is readable.
+        let is_fatal =
+            |(number, _): &(u32, _)| timelines.is_empty() || source.timeline == Some(*number);
+        if let Some(index) = failures.iter().rposition(is_fatal) {
+            let (_, error) = failures.swap_remove(index);
+            return Err(error.into());
+        }
+        ensure!(!timelines.is_empty(), "{} has no archive", archive_url(source)?);
+
+        for (number, error) in &failures {
+            warn(format_args!("timeline {number}: {error}"));
+        }
+        for warning in timelines.iter().flat_map(|timeline| &timeline.warnings) {
+            warn(warning);
+        }
+
+        // A timeline without a base has only stray objects, so it cannot hold a newer state.
+        let is_stray = |(number, error): &(u32, ArchiveError)| {
+            error.is_lasting() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
+        };
+        let unreadable_numbers = failures
+            .iter()
+            .filter(|failure| !is_stray(failure))
+            .map(|(number, _)| *number)
+            .collect();
+        Ok(ArchiveReader {
+            archive,
+            disk: Arc::new(OsDisk),
+            timelines,
+            unreadable_numbers,
+            requested_number: source.timeline,
+        })
+    }
+
+    /// Returns the timeline selected with `--timeline`, or else the most recently written one.
+    pub(super) fn selected_timeline(&self) -> anyhow::Result<&Timeline> {
+        let candidates = self.timelines.iter().filter(|timeline| {
+            self.requested_number.is_none_or(|number| number == timeline.listing.number)
+        });
+        candidates
+            .max_by_key(|timeline| timeline.last.bound.time)
+            .context("the archive has no such timeline")
+    }
+
+    /// Returns whether `timeline` is newer than every unreadable timeline.
+    pub(super) fn is_newest(&self, timeline: &Timeline) -> bool {
+        self.unreadable_numbers.iter().all(|number| *number < timeline.listing.number)
+    }
+
+    /// Returns the timeline from which to restore `target`.
+    pub(super) fn choose_timeline(&self, target: Target) -> anyhow::Result<&Timeline> {
+        let timeline = choose(&self.timelines, target, self.requested_number)?;
+        ensure!(
+            self.requested_number.is_some() || self.is_newest(timeline),
+            "a newer timeline that cannot be read may also contain {target}: pass --timeline \
+             {} to use the readable one",
+            timeline.listing.number
+        );
+        Ok(timeline)
+    }
+
+    /// Loads the last base before `target` into the file `path`.
+    pub(super) fn start_replay(
+        &self,
+        timeline: &Timeline,
+        target: Target,
+        path: &Path,
+        progress: &Progress,
+    ) -> anyhow::Result<Replay> {
+        if timeline.listing.trusted().is_some() {
+            warn("verification found a base that differs from the log; using an older base");
+        }
+
+        let replay = Replay::begin(&self.archive, timeline, target, (&self.disk, path), progress)?;
+        for error in &replay.warnings {
+            warn(format_args!("{error}; using an older base"));
+        }
+        Ok(replay)
+    }
+
+    /// Rebuilds the state at `target` in the file `path`.
+    pub(super) fn replay(&self, target: Target, path: &Path) -> anyhow::Result<Replay> {
+        let timeline = self.choose_timeline(target)?;
+
+        // An older timeline can have higher revisions, for example if the cluster was
+        // restarted with empty data directories.
+        let has_higher_revision =
+            |other: &&Timeline| other.last.bound.revision > timeline.last.bound.revision;
+        if target == Target::Latest
+            && self.requested_number.is_none()
+            && let Some(older_timeline) = self.timelines.iter().rfind(has_higher_revision)
+        {
+            warn(format_args!(
+                "the newest timeline has not reached the revisions of an older one, so its \
+                 cluster started empty or from an older state. {}: pass --timeline {} to use \
+                 it",
+                older_timeline.describe(),
+                older_timeline.listing.number
+            ));
+        }
+
+        let mut replay = self.start_replay(timeline, target, path, &replay_progress())?;
+        replay.run(target, &mut |_, _| {})?;
+        replay.end_progress();
+        Ok(replay)
+    }
+}
+
+/// The key space at a past point in time, rebuilt from an archive or a snapshot file.
+// RENAME Past=HistoricalKeyspace
+pub struct Past {
+    view: Arc<View>,
+    /// The revision to read.
+    revision: i64,
+    /// The cluster ID, or `None` for a snapshot file, which does not record it.
+    // RENAME cluster=cluster_id
+    pub cluster: Option<u64>,
+    /// A warning for the user if the keys may be older than the requested time.
+    // RENAME doubt=staleness_warning
+    pub doubt: Option<String>,
+    _scratch: ScratchFile,
+}
+
+impl Past {
+    /// Replays an archive, or loads a snapshot file.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be read or does not contain the requested point in time.
+    pub fn open(source: &Source, moment: Moment, scratch: &Scratch) -> anyhow::Result<Past> {
+        let scratch = create_scratch_file(scratch)?;
+        let url = archive_url(source)?;
+
+        let mut cluster = None;
+        let mut warning = None;
+        let view = if Path::new(&url).is_file() {
+            ensure!(
+                moment.to_time.is_none(),
+                "a snapshot file contains no timestamps: omit --to-time"
+            );
+            load_snapshot(Path::new(&url), source.archive_keys.as_ref(), &scratch.path)
+                .context(url)?
+                .view()
+        } else {
+            let target = replay_target(moment)?;
+            let reader = ArchiveReader::new(source)?;
+            let replay = reader.replay(target, &scratch.path)?;
+            cluster = Some(reader.choose_timeline(target)?.last.cluster);
+            warning = staleness_warning(&replay, target);
+            replay.machine().view()
+        };
+
+        let revision = moment.to_revision.unwrap_or_else(|| view.revision());
+        Ok(Past { view, revision, cluster, doubt: warning, _scratch: scratch })
+    }
+
+    /// Returns the revision at which the keys are read.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the selected keys in ascending order.
+    ///
+    /// # Errors
+    /// Fails if the source is a snapshot file that does not contain the revision.
+    pub fn read(&self, selector: &Selector) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
+        read_selected_keys(&self.view, self.revision, selector)
+    }
+}
+
+/// Returns the selected keys at a revision, where 0 means the latest.
+fn read_selected_keys(
+    view: &View,
+    revision: i64,
+    selector: &Selector,
+) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
+    let mut kvs = Vec::new();
+    for range in selector.ranges() {
+        let mut request = pb::RangeRequest { limit: KEYS_PER_PAGE, revision, ..range };
+        loop {
+            let page = view.range(&request)?;
+            for encoded_kv in page.kvs {
+                let kv = mvccpb::KeyValue::decode(encoded_kv)?;
+                // The next page starts just after this key.
+                request.key = [&kv.key[..], &[0]].concat().into();
+                if selector.has(&kv.key) {
+                    kvs.push(kv);
+                }
+            }
+            if !page.more {
+                break;
+            }
+        }
+    }
+    Ok(kvs)
+}
+
+/// An update or deletion of an existing key.
+pub struct KeyChange<'a> {
+    /// The time of the change, in milliseconds since the Unix epoch.
+    pub time: u64,
+    /// The revision of the change.
+    pub revision: i64,
+    /// The key before the change.
+    pub previous: &'a mvccpb::KeyValue,
+    /// The new value, or `None` for a deletion.
+    pub value: Option<&'a [u8]>,
+}
+
+/// Reads the changes in an archive backward, one period between two bases at a time.
+// RENAME History=ArchiveHistory
+pub struct History {
+    reader: ArchiveReader,
+    scratch: ScratchFile,
+    /// The log index from which all changes have been visited.
+    visited_from: Option<u64>,
+}
+
+impl History {
+    /// Waits until the archive contains `revision`. Returns `None` for a snapshot file.
+    ///
+    /// # Errors
+    /// Fails if the archive cannot be read or does not reach `revision` within 30 seconds.
+    pub fn open(
+        source: &Source,
+        scratch: &Scratch,
+        revision: i64,
+    ) -> anyhow::Result<Option<History>> {
+        if Path::new(&archive_url(source)?).is_file() {
+            return Ok(None);
+        }
+
+        let start = Instant::now();
+        let mut reader = ArchiveReader::new(source)?;
+        while source.timeline.is_none()
+            && reader.choose_timeline(Target::Latest)?.last.bound.revision < revision
+        {
+            ensure!(
+                start.elapsed() < ARCHIVE_CATCH_UP_TIMEOUT,
+                "the archive has not reached the cluster's revision {revision}: pass --to-time or \
+                 --to-revision"
+            );
+            std::thread::sleep(Duration::from_secs(1));
+            reader = ArchiveReader::new(source)?;
+        }
+        Ok(Some(History { reader, scratch: create_scratch_file(scratch)?, visited_from: None }))
+    }
+
+    /// Visits the changes to the selected keys in the next older period. Returns the start of
+    /// that period in milliseconds since the Unix epoch, or `None` if no period remains.
+    ///
+    /// # Errors
+    /// Fails if an archive object in the period is missing or damaged.
+    pub fn visit_older(
+        &mut self,
+        selector: &Selector,
+        mut visit: impl FnMut(KeyChange<'_>),
+    ) -> anyhow::Result<Option<u64>> {
+        let timeline = self.reader.choose_timeline(Target::Latest)?;
+        let first_base = timeline.listing.first_base().with_context(|| timeline.describe())?;
+        let unvisited_indexes = first_base.index..self.visited_from.unwrap_or(u64::MAX);
+        let mut bases = timeline.listing.bases.iter();
+        let Some((base, _)) = bases.rfind(|(base, _)| unvisited_indexes.contains(&base.index))
+        else {
+            return Ok(None);
+        };
+
+        let start = Target::Index(base.index);
+        let mut replay =
+            self.reader.start_replay(timeline, start, &self.scratch.path, &replay_progress())?;
+        // If the base is damaged, the replay starts at an older one.
+        replay.run(start, &mut |_, _| {})?;
+        let selected_kvs = read_selected_keys(&replay.machine().view(), 0, selector)?;
+        let mut current_kvs: BTreeMap<_, _> =
+            selected_kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+
+        let end = self.visited_from.map_or(Target::Latest, Target::Index);
+        replay.run(end, &mut |time, event| {
+            if !selector.has(&event.key) {
+                return;
+            }
+
+            let kv = mvccpb::KeyValue::decode(event.kv.clone())
+                .expect("replayed events are well-formed");
+            if let Some(previous) = &current_kvs.remove(&kv.key) {
+                let value = (!event.deleted).then_some(&*kv.value);
+                visit(KeyChange { time, revision: event.revision.main, previous, value });
+            }
+            if !event.deleted {
+                current_kvs.insert(kv.key.clone(), kv);
+            }
+        })?;
+
+        self.visited_from = Some(base.index);
+        Ok(Some(base.time))
+    }
+}
+
+/// A temporary copy of a snapshot file, loaded for reading. The original is never modified.
+pub struct SnapshotCopy {
+    /// The keys, leases and alarms.
+    pub machine: Machine,
+    _scratch: ScratchFile,
+}
+
+impl SnapshotCopy {
+    /// Copies the file to a temporary file, checks it, and loads it.
+    ///
+    /// # Errors
+    /// Fails if the file is damaged or encrypted with different keys, or if there is not enough
+    /// disk space for the copy.
+    pub fn open(path: &Path, keys_file: Option<&PathBuf>) -> anyhow::Result<SnapshotCopy> {
+        let scratch = ScratchFile::new(None)?;
+        let machine = load_snapshot(path, keys_file, &scratch.path)
+            .with_context(|| path.display().to_string())?;
+        Ok(SnapshotCopy { machine, _scratch: scratch })
+    }
+}
+
+fn load_snapshot(
+    snapshot_path: &Path,
+    keys_file: Option<&PathBuf>,
+    db_path: &Path,
+) -> anyhow::Result<Machine> {
+    let mut db_file = File::create(db_path)?;
+    match path_from_flag_or_env(keys_file, "ETCD_ARCHIVE_KEYS") {
+        Some(keys_file) => crate::encryption::decrypt(snapshot_path, &keys_file, &mut db_file)?,
+        None if mainstay_encryption::is_encrypted(snapshot_path)? => {
+            bail!("it is encrypted: pass --archive-keys")
+        }
+        None => {
+            std::io::copy(&mut File::open(snapshot_path)?, &mut db_file)?;
+        }
+    }
+    mainstay_snapshot_file::into_db(&OsDisk, db_path)?;
+
+    // No entry is applied, so the options have no effect.
+    let options = mainstay_apply::Options {
+        lease_ttl_min: 0,
+        learners_max: 0,
+        quota: Quota::from_flag(-1),
+        persist_checkpoints: false,
+        allow_auth: true,
+    };
+    let open_options = OpenOptions { no_sync: true, checksums: None };
+    Ok(Machine::open(Arc::new(OsDisk), db_path, open_options, options)?)
+}
