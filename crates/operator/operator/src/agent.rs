@@ -1,4 +1,4 @@
-//! Agent: changes files of its own host, and reports their state.
+//! The agent, which changes the files of its own host and reports their state.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,249 +21,299 @@ use crate::etcd::OWN;
 use crate::kinds::{ETCD, KINDS, NAMESPACE};
 use crate::{archive, crash, kubeadm, leases, manifest, member_flags, rewrite};
 
-/// Age of a safety check from which its responses are too old to stop a process.
-const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
-/// Time in which a process of this host has to answer.
+/// Maximum age of a safety check at the moment a process is stopped.
+const SAFETY_CHECK_AGE_MAX: Duration = Duration::from_secs(10);
+/// Timeout of a health or metrics request to a component on this host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A process may seem this much older than its manifest, because its start time is rounded.
-const START_TOLERANCE: f64 = 2.0;
-/// Age in seconds from which an unchanged report is written again.
-const REPORT_PERIOD: u64 = 10;
-/// Seconds beyond which an announced restore is taken for the fault of a clock.
-const STOP_DELAY_MAX: u64 = 60;
-/// Seconds before that stop at which an agent reads the request again.
-const LAST_LOOK: u64 = 3;
-/// Metric with the start of a process, in seconds since 1970.
-const START_TIME: &str = "process_start_time_seconds";
+/// How much older than its manifest a process may appear, because its start time is rounded.
+const START_TOLERANCE_SECS: f64 = 2.0;
+/// Interval at which an unchanged report is written again.
+const REPORT_INTERVAL_SECS: u64 = 10;
+/// A restore announced further ahead than this is attributed to a wrong clock and ignored.
+const STOP_DELAY_SECS_MAX: u64 = 60;
+/// How long before stopping for a restore the agent checks that it was not cancelled.
+const CANCEL_CHECK_LEAD_SECS: u64 = 3;
+/// The metric that holds a process's start time, in seconds since the Unix epoch.
+const START_TIME_METRIC: &str = "process_start_time_seconds";
 
-type Components = BTreeMap<Component, Installed>;
+type InstalledComponents = BTreeMap<Component, Installed>;
 
-/// Looks at the host and the cluster once, and takes one step.
+/// The observed cluster state on which the decision to stop a process is based.
+struct SafetyCheck {
+    round: Round,
+    /// When the observation began. No part of `round` is older than this.
+    started_at: Instant,
+}
+
+/// Observes the host and the cluster, and executes one step.
 ///
 /// # Errors
-/// A file of this host cannot be read or written, or an object cannot be changed.
+/// Fails if the host is not managed, its files cannot be accessed, or an API request fails.
+// RENAME round=reconcile
 pub(crate) async fn round(context: &Context) -> Result<()> {
-    if let Some(aside) = context.files.set_former_cluster_aside()? {
-        info!("the files of this host's former cluster are in {}", aside.display());
+    if let Some(aside_dir) = context.files.set_former_cluster_aside()? {
+        info!("the files of this host's former cluster are in {}", aside_dir.display());
     }
     if let Some(path) = context.files.unfinished_restore()? {
         return Err(Error::UnfinishedRestore(path));
     }
-    let mut installed = look_at_host(context).await?;
-    let seen = look_at_cluster(context, &installed).await;
-    // A revision that has broken the API has to go back without the API.
-    let round = seen.as_ref().ok();
-    let view = round.map(|(round, _)| &round.view);
-    if let Some((etcd, (round, _))) = installed.get_mut(&Component::Etcd).zip(round) {
-        etcd.keeps_pod = keeps_pod(context, round, Component::Etcd);
+
+    let mut installed = observe_host(context).await?;
+    let observation = observe_cluster_and_report(context, &installed).await;
+    // Continue after an error: a revision that broke the API must be rolled back without it.
+    let safety_check = observation.as_ref().ok();
+    let round = safety_check.map(|check| &check.round);
+    let view = round.map(|round| &round.view);
+    if let Some(round) = round
+        && let Some(etcd) = installed.get_mut(&Component::Etcd)
+    {
+        etcd.keeps_pod = next_revision_has_same_pod(context, round, Component::Etcd);
     }
+
     let step = next_step(view, &context.node, &installed, &context.flags.periods());
     if let Step::Revert(component, ..)
     | Step::Replace(component, _)
     | Step::Renumber(component, _)
     | Step::Record(component, _) = step
     {
-        // The questions to the cluster may have taken long enough for a human to step in.
-        let found = context.files.look(component)?;
-        if installed.get(&component).is_none_or(|state| state.revision != found.revision) {
+        // An administrator may have changed the manifest while the cluster was being queried.
+        let current_state = context.files.look(component)?;
+        if installed.get(&component).is_none_or(|state| state.revision != current_state.revision) {
             return Ok(());
         }
     }
-    if let Some((round, _)) = round {
-        check_revert(context, round, &step, context.etcd.is_healthy(OWN)).await?;
+    if let Some(round) = round {
+        check_revert_is_safe(context, round, &step, context.etcd.is_healthy(OWN)).await?;
     }
-    take(context, step, round).await?;
-    seen?.0.view.refusal.map_or(Ok(()), |why| Err(Error::UnsupportedHost(why)))
+    execute_step(context, step, safety_check).await?;
+
+    match observation?.round.view.refusal {
+        Some(reason) => Err(Error::UnsupportedHost(reason)),
+        None => Ok(()),
+    }
 }
 
-/// Refuses to take back the revision of a member that `votes` while the others need it. A member
-/// can vote although its revision counts as failed, for example without metrics.
-async fn check_revert(
+/// Fails if `step` would roll back, and so restart, a voting member that the others depend on.
+/// A member can be voting although its revision counts as failed, e.g. if it serves no metrics.
+async fn check_revert_is_safe(
     context: &Context,
     round: &Round,
     step: &Step,
-    votes: impl Future<Output = bool>,
+    is_voting: impl Future<Output = bool>,
 ) -> Result<()> {
     let stops_member = matches!(step, Step::Revert(Component::Etcd, _, Some(_)));
-    if stops_member && concerns(context, round) && votes.await {
+    if stops_member && has_target_or_lock(context, round) && is_voting.await {
         may_stop_member(&round.view, &context.node).map_err(Error::RevertWaits)?;
     }
     Ok(())
 }
 
-async fn look_at_host(context: &Context) -> Result<Components> {
+async fn observe_host(context: &Context) -> Result<InstalledComponents> {
     let mut installed = BTreeMap::new();
     for component in Component::ALL {
-        let failed = |error| Error::Files(component, error);
-        let mut state = context.files.look(component).map_err(failed)?;
-        state.missing_at = context.files.note_missing(component, now()).map_err(failed)?;
+        let to_files_error = |error| Error::Files(component, error);
+        let mut state = context.files.look(component).map_err(to_files_error)?;
+        state.missing_at = context.files.note_missing(component, now()).map_err(to_files_error)?;
         installed.insert(component, state);
     }
-    let health = tokio::join!(
+
+    let (etcd, api_server, controller_manager, scheduler) = tokio::join!(
         is_healthy(context, Component::Etcd, &installed),
         is_healthy(context, Component::ApiServer, &installed),
         is_healthy(context, Component::ControllerManager, &installed),
         is_healthy(context, Component::Scheduler, &installed),
     );
-    let health = [health.0, health.1, health.2, health.3];
+    // The order matches the keys of `installed`.
+    let health = [etcd, api_server, controller_manager, scheduler];
     for (state, is_healthy) in installed.values_mut().zip(health) {
         state.healthy = is_healthy;
     }
     Ok(installed)
 }
 
-/// Reports, and returns the state of the cluster with the time at which the safety check began.
-async fn look_at_cluster(context: &Context, installed: &Components) -> Result<(Round, Instant)> {
+/// Observes the cluster, publishes this host's report, and updates the host's key files.
+async fn observe_cluster_and_report(
+    context: &Context,
+    installed: &InstalledComponents,
+) -> Result<SafetyCheck> {
     let server = context.ready_server().await.ok_or(Error::NoApiServer)?;
-    let checked = Instant::now();
+    let started_at = Instant::now();
     let mut round = context.look(server).await?;
+
     if round.view.refusal.is_none() {
         stop_for_restore(context, &round).await?;
-        report(context, &round, installed).await?;
+        publish_report(context, &round, installed).await?;
         context.files.rename_own_pod()?;
-        write_keys(context, &round)?;
+        sync_encryption_file(context, &round)?;
         if round.objects.get(ETCD.name).is_some_and(|etcd| etcd.spec.archive.is_some()) {
             archive::write_files(&context.files)?;
         }
-        if concerns(context, &round) {
+        if has_target_or_lock(context, &round) {
             context.look_around(&mut round).await;
         }
     }
-    Ok((round, checked))
+    Ok(SafetyCheck { round, started_at })
 }
 
-/// Stops etcd and the API server at the time that the restore of another host has announced. All
-/// hosts stop at one time, because the first ones take the API away from the others. A restored
-/// cluster may have the same Lease, whose time has passed by then.
+/// Stops etcd and the API server at the time announced by a restore on another host.
+///
+/// All hosts stop simultaneously, because the first ones to stop make the API unavailable to the
+/// rest. The restored cluster may contain the same Lease, but by then its stop time has passed.
 async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
     let lease = round.leases.get(RESTORE);
-    let host = lease.and_then(leases::holder).filter(|host| *host != context.node);
-    let at = lease.and_then(|lease| leases::annotation(lease, STOP_AT)?.parse::<u64>().ok());
-    let wait = at.and_then(|at| at.checked_sub(now())).filter(|wait| *wait <= STOP_DELAY_MAX);
-    let Some((host, wait)) = host.zip(wait) else { return Ok(()) };
-    warn!("{host} is restoring the cluster: etcd and kube-apiserver stop in {wait} s");
-    tokio::time::sleep(Duration::from_secs(wait.saturating_sub(LAST_LOOK))).await;
-    // An interrupted restore takes its request back. Without an API, the others have stopped.
-    let look = leases::read(&round.server, RESTORE);
-    let (again, ()) =
-        tokio::join!(look, tokio::time::sleep(Duration::from_secs(wait.min(LAST_LOOK))));
-    if again.is_ok_and(|lease| leases::holder(&lease).is_none()) {
+    let restoring_host =
+        lease.and_then(leases::holder).filter(|restoring_host| *restoring_host != context.node);
+    let stop_time = lease.and_then(|lease| leases::annotation(lease, STOP_AT)?.parse::<u64>().ok());
+    let delay_secs = stop_time
+        .and_then(|stop_time| stop_time.checked_sub(now()))
+        .filter(|delay_secs| *delay_secs <= STOP_DELAY_SECS_MAX);
+    let Some((restoring_host, delay_secs)) = restoring_host.zip(delay_secs) else { return Ok(()) };
+
+    warn!(
+        "{restoring_host} is restoring the cluster: etcd and kube-apiserver stop in {delay_secs} s"
+    );
+    tokio::time::sleep(Duration::from_secs(delay_secs.saturating_sub(CANCEL_CHECK_LEAD_SECS)))
+        .await;
+
+    // An interrupted restore clears the Lease's holder. If the Lease cannot be read, assume that
+    // the other hosts have already stopped.
+    let remaining_delay = Duration::from_secs(delay_secs.min(CANCEL_CHECK_LEAD_SECS));
+    let (current_lease, ()) =
+        tokio::join!(leases::read(&round.server, RESTORE), tokio::time::sleep(remaining_delay));
+    if current_lease.is_ok_and(|lease| leases::holder(&lease).is_none()) {
         return Err(Error::RestoreCancelled);
     }
+
     for component in [Component::ApiServer, Component::Etcd] {
         context.files.stop_for_restore(component)?;
         context.files.note_missing(component, now())?;
     }
-    Err(Error::StoppedForRestore(host.to_owned()))
+    Err(Error::StoppedForRestore(restoring_host.to_owned()))
 }
 
-async fn take(context: &Context, step: Step, seen: Option<&(Round, Instant)>) -> Result<()> {
-    match (step, seen) {
+/// Executes `step`. `safety_check` is `None` if the cluster could not be observed.
+async fn execute_step(
+    context: &Context,
+    step: Step,
+    safety_check: Option<&SafetyCheck>,
+) -> Result<()> {
+    match (step, safety_check) {
         (Step::Wait, _) => Ok(()),
         (Step::Record(component, revision), _) => {
-            let recorded = context.files.write_for_scripts();
-            let recorded = recorded.and_then(|()| context.files.record(component, revision));
-            recorded.map_err(Error::from)
+            context.files.write_for_scripts()?;
+            Ok(context.files.record(component, revision)?)
         }
         (Step::Prove(component, revision), _) => {
             info!("{} is healthy at revision {revision}", component.name());
             context.files.prove(component, revision).map_err(Error::from)
         }
-        (Step::Revert(component, revision, former), _) => {
-            let limit = context.flags.periods().restart_timeout;
-            let since = context.files.placed(component).unwrap_or(SystemTime::UNIX_EPOCH);
-            let error = container::last_error(&context.flags.root, component, since);
-            let error = error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
-            let why = format!("{} was not healthy within {limit} s{error}", component.name());
-            let end =
-                former.map_or("stays".to_owned(), |former| format!("rolling back to {former}"));
-            warn!("{why}; revision {revision} {end}");
+        (Step::Revert(component, revision, previous_revision), _) => {
+            let timeout_secs = context.flags.periods().restart_timeout;
+            let placed_at = context.files.placed(component).unwrap_or(SystemTime::UNIX_EPOCH);
+            let logged_error = container::last_error(&context.flags.root, component, placed_at);
+            let detail =
+                logged_error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
+            let reason =
+                format!("{} was not healthy within {timeout_secs} s{detail}", component.name());
+            let action = match previous_revision {
+                Some(previous_revision) => format!("rolling back to {previous_revision}"),
+                None => "stays".to_owned(),
+            };
+            warn!("{reason}; revision {revision} {action}");
+
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
-            let reverted = context.files.revert(component, revision, former, &why);
-            reverted.map_err(Error::from)
+            Ok(context.files.revert(component, revision, previous_revision, &reason)?)
         }
-        (Step::Lock(holder), Some((round, _))) => lock(round, Some(&holder), false).await,
-        (Step::Unlock { restarted }, Some((round, _))) => lock(round, None, restarted).await,
-        (Step::Replace(component, revision), Some((round, checked))) => {
-            replace(context, round, component, revision, *checked).await
+        (Step::Lock(holder), Some(check)) => lock(&check.round, Some(&holder), false).await,
+        (Step::Unlock { restarted }, Some(check)) => lock(&check.round, None, restarted).await,
+        (Step::Replace(component, revision), Some(check)) => {
+            replace_revision(context, &check.round, component, revision, check.started_at).await
         }
-        (Step::Renumber(component, revision), Some((round, _))) => {
+        (Step::Renumber(component, revision), Some(check)) => {
             info!("{} keeps running as revision {revision}", component.name());
-            let renumbered =
-                context.files.renumber(component, revision, requested_at(round, component));
-            renumbered.map_err(Error::from)
+            let request_time = requested_at(&check.round, component);
+            Ok(context.files.renumber(component, revision, request_time)?)
         }
-        (Step::Start(component, revision), Some((round, _))) => {
-            start(context, round, component, revision).await
+        (Step::Start(component, revision), Some(check)) => {
+            start_component(context, &check.round, component, revision).await
         }
         (_, None) => Err(Error::NoApiServer),
     }
 }
 
-/// Returns whether the next revision of a component has the pod that is in place.
-fn keeps_pod(context: &Context, round: &Round, component: Component) -> bool {
-    let old = context.files.manifest(component).ok().flatten();
-    let new = next_manifest(context, round, component, 0).ok();
-    old.zip(new).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
+/// Returns whether a component's next revision describes the same pod as the installed manifest.
+fn next_revision_has_same_pod(context: &Context, round: &Round, component: Component) -> bool {
+    let old_manifest = context.files.manifest(component).ok().flatten();
+    let new_manifest = build_next_manifest(context, round, component, 0).ok();
+    old_manifest.zip(new_manifest).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
 }
 
-/// Restarts a component with a new revision, unless its flags are known to be wrong. The safety
-/// check began at `checked`.
-async fn replace(
+/// Restarts a component with a new revision, unless its flags are known to be invalid.
+async fn replace_revision(
     context: &Context,
     round: &Round,
     component: Component,
     revision: u32,
-    checked: Instant,
+    check_started_at: Instant,
 ) -> Result<()> {
-    let old = context.files.manifest(component)?.unwrap_or_default();
-    let mut text = next_manifest(context, round, component, revision)?;
-    let is_same_pod = manifest::is_same_pod(&old, &text);
+    let old_manifest = context.files.manifest(component)?.unwrap_or_default();
+    let mut new_manifest = build_next_manifest(context, round, component, revision)?;
+    let is_same_pod = manifest::is_same_pod(&old_manifest, &new_manifest);
+
     if component == Component::Etcd {
-        let is_mainstay = is_same_pod || may_be_mainstay(&old).await;
-        if let Err(wrong) = member_flags::check(&context.flags.root, &old, &text, is_mainstay) {
-            warn!("{wrong}; revision {revision} is not installed");
+        let is_mainstay = is_same_pod || may_be_mainstay(&old_manifest).await;
+        if let Err(error) =
+            member_flags::check(&context.flags.root, &old_manifest, &new_manifest, is_mainstay)
+        {
+            warn!("{error}; revision {revision} is not installed");
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
-            let asked = requested_at(round, component);
-            let why = wrong.to_string();
-            let refused = context.files.refuse(component, revision, &text, asked, &why);
-            return refused.map_err(Error::from);
+            let request_time = requested_at(round, component);
+            let reason = error.to_string();
+            context.files.refuse(component, revision, &new_manifest, request_time, &reason)?;
+            return Ok(());
         }
-        hand_over(context, round).await;
+        transfer_leadership(context, round).await;
     }
-    let processes =
-        match is_same_pod && !container::has_long_backoff(&context.flags.root, component) {
-            true => Processes::restartable(&manifest::command(&old)).await,
-            false => None,
-        };
-    if checked.elapsed() > CHECK_AGE_MAX {
+
+    // The kubelet does not restart an unchanged pod. Signal its processes if possible, and
+    // otherwise change a label below to make it a different pod.
+    let processes = if is_same_pod && !container::has_long_backoff(&context.flags.root, component) {
+        Processes::restartable(&manifest::command(&old_manifest)).await
+    } else {
+        None
+    };
+    if check_started_at.elapsed() > SAFETY_CHECK_AGE_MAX {
         return Err(Error::StaleCheck);
     }
+
     info!("{} is being updated to revision {revision}", component.name());
     context.metrics.restarts.get_or_create(&[("component", component.name())]).inc();
     if is_same_pod && processes.is_none() {
-        text = manifest::as_new_pod(&text, revision);
+        new_manifest = manifest::as_new_pod(&new_manifest, revision);
     }
-    let staged = context.files.stage(component, revision, &text, requested_at(round, component));
-    let staged = staged?;
-    // The signal comes just before the manifest. A crash between them costs a second restart. In
-    // the other order it would leave a revision that never starts.
-    processes.into_iter().for_each(Processes::stop);
-    context.files.place_staged(&staged, component, revision, &text).map_err(Error::from)
+    let request_time = requested_at(round, component);
+    let staged_dir = context.files.stage(component, revision, &new_manifest, request_time)?;
+
+    // Send the signal just before writing the manifest. A crash in between only costs a second
+    // restart, whereas the opposite order would leave a revision that never starts.
+    if let Some(processes) = processes {
+        processes.stop();
+    }
+    Ok(context.files.place_staged(&staged_dir, component, revision, &new_manifest)?)
 }
 
-/// Returns false if the metrics of the member with this manifest are those of upstream etcd.
-async fn may_be_mainstay(text: &str) -> bool {
+/// Returns false only if the member's metrics show that it runs upstream etcd.
+async fn may_be_mainstay(etcd_manifest: &str) -> bool {
     let options = Options::default();
-    let asked = tokio::time::timeout(
+    let scrape = tokio::time::timeout(
         PROBE_TIMEOUT,
-        http_get(manifest::metrics_url(text), &options, "/metrics"),
+        http_get(manifest::metrics_url(etcd_manifest), &options, "/metrics"),
     );
-    !matches!(asked.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
+    !matches!(scrape.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
 }
 
-/// Returns whether this host has a new revision to install, or holds the lock.
-fn concerns(context: &Context, round: &Round) -> bool {
+/// Returns whether this host has a new revision to install, or holds the restart lock.
+fn has_target_or_lock(context: &Context, round: &Round) -> bool {
     let holder = round.view.restart.holder.as_ref();
     let mut rollouts = round.view.rollouts.values();
     holder.is_some_and(|holder| holder.host == context.node)
@@ -273,64 +323,90 @@ fn concerns(context: &Context, round: &Round) -> bool {
         })
 }
 
-async fn is_healthy(context: &Context, component: Component, installed: &Components) -> bool {
+/// Returns whether a component passes its health check. Until its revision has been marked
+/// healthy, the process must also have started after the manifest was written.
+async fn is_healthy(
+    context: &Context,
+    component: Component,
+    installed: &InstalledComponents,
+) -> bool {
     let state = installed.get(&component).filter(|state| state.revision.is_some());
     let Some(state) = state else { return false };
-    let text = context.files.manifest(component).ok().flatten().unwrap_or_default();
+
+    let manifest = context.files.manifest(component).ok().flatten().unwrap_or_default();
     let server = context.own_server();
-    let port = |usual| manifest::flag(&text, "secure-port").unwrap_or(usual);
+    let read_secure_port =
+        |default_port| manifest::flag(&manifest, "secure-port").unwrap_or(default_port);
     let url = match component {
-        Component::Etcd => manifest::metrics_url(&text).to_owned(),
+        Component::Etcd => manifest::metrics_url(&manifest).to_owned(),
         Component::ApiServer => server.url.clone(),
-        Component::ControllerManager => format!("https://127.0.0.1:{}", port("10257")),
-        Component::Scheduler => format!("https://127.0.0.1:{}", port("10259")),
+        Component::ControllerManager => format!("https://127.0.0.1:{}", read_secure_port("10257")),
+        Component::Scheduler => format!("https://127.0.0.1:{}", read_secure_port("10259")),
     };
-    let address = &url;
-    let local = &context.options;
-    let get = |path| async move {
+
+    let base_url = &url;
+    let tls_options = &context.options;
+    let fetch = |path| async move {
         let options =
-            if address.starts_with("http://") { Options::default() } else { local.clone() };
-        let got = tokio::time::timeout(PROBE_TIMEOUT, http_get(address, &options, path));
-        got.await.ok()?.ok()
+            if base_url.starts_with("http://") { Options::default() } else { tls_options.clone() };
+        let request = tokio::time::timeout(PROBE_TIMEOUT, http_get(base_url, &options, path));
+        request.await.ok()?.ok()
     };
-    let answers = match component {
+
+    let is_responding = match component {
         Component::Etcd => context.etcd.is_healthy(OWN).await,
         Component::ApiServer => server.is_ready().await,
-        _ => get("/healthz").await.is_some(),
+        _ => fetch("/healthz").await.is_some(),
     };
-    // Metrics are long, so they are read only until the revision has proved itself.
-    if !answers || state.proved {
-        return answers;
+
+    // The metrics are large, so they are fetched only until the revision is marked healthy.
+    if !is_responding || state.proved {
+        return is_responding;
     }
+
     let metrics = match component {
         Component::ApiServer => server.text("/metrics").await.ok(),
-        _ => get("/metrics").await,
+        _ => fetch("/metrics").await,
     };
-    let placed = context.files.placed(component).ok();
-    let placed = placed.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let started = metrics.and_then(|text| archive::metric(&text, START_TIME));
-    placed
-        .zip(started)
-        .is_some_and(|(placed, started)| started + START_TOLERANCE >= placed.as_secs_f64())
+    let placed_at = context
+        .files
+        .placed(component)
+        .ok()
+        .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let start_secs = metrics.and_then(|text| archive::metric(&text, START_TIME_METRIC));
+    placed_at.zip(start_secs).is_some_and(|(placed_at, start_secs)| {
+        start_secs + START_TOLERANCE_SECS >= placed_at.as_secs_f64()
+    })
 }
 
-/// Writes the report of this host into its Lease.
-async fn report(context: &Context, round: &Round, installed: &Components) -> Result<()> {
-    let name = &leases::of_host(&context.node);
+/// Writes this host's report to its Lease, unless the Lease is fresh and has the same content.
+async fn publish_report(
+    context: &Context,
+    round: &Round,
+    installed: &InstalledComponents,
+) -> Result<()> {
+    let lease_name = &leases::of_host(&context.node);
     let report = serde_json::to_string(&Report { components: installed.clone() })?;
-    let mut notes = context.errors.lock().clone();
-    notes.extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
-    let etcd = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
-    notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default());
-    let mut lease = leases::new(name);
-    notes.into_iter().for_each(|(key, text)| leases::annotate(&mut lease, key, text));
-    let old = round.leases.get(name);
-    if old.is_some_and(|old| {
-        leases::is_fresh(old, REPORT_PERIOD) && leases::notes(old) == leases::notes(&lease)
+    let mut annotations = context.errors.lock().clone();
+    annotations
+        .extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
+    let etcd_manifest = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
+    annotations.insert(DATA_PATH, manifest::data_path(&etcd_manifest).unwrap_or_default());
+
+    let mut lease = leases::new(lease_name);
+    for (key, value) in annotations {
+        leases::annotate(&mut lease, key, value);
+    }
+
+    let old_lease = round.leases.get(lease_name);
+    if old_lease.is_some_and(|old_lease| {
+        leases::is_fresh(old_lease, REPORT_INTERVAL_SECS)
+            && leases::notes(old_lease) == leases::notes(&lease)
     }) {
         return Ok(());
     }
-    lease.metadata.resource_version = old.and_then(|old| old.resource_version());
+
+    lease.metadata.resource_version = old_lease.and_then(|old_lease| old_lease.resource_version());
     leases::renew(&mut lease, Some(context.node.clone()));
     match leases::write(&round.server, &lease).await {
         Err(error) if error.is_missing() => create_namespace(round).await,
@@ -341,23 +417,25 @@ async fn report(context: &Context, round: &Round, installed: &Components) -> Res
 async fn create_namespace(round: &Round) -> Result<()> {
     let mut namespace = Namespace::default();
     namespace.metadata.name = Some(NAMESPACE.to_owned());
-    // Pod Security would refuse the mirror of a pod with paths of the host.
+    // Pod Security admission would otherwise reject mirror pods with `hostPath` volumes.
     let label = "pod-security.kubernetes.io/enforce";
     let level = "privileged";
     namespace.labels_mut().insert(label.to_owned(), level.to_owned());
-    let created = round.server.call(|client| async {
+
+    let request = round.server.call(|client| async {
         Api::<Namespace>::all(client).create(&PostParams::default(), &namespace).await
     });
-    Ok(allow_conflict(created.await)?)
+    Ok(allow_conflict(request.await)?)
 }
 
-/// Writes the encryption file of this host, if it differs from the keyring.
-fn write_keys(context: &Context, round: &Round) -> Result<()> {
+/// Writes this host's encryption file if it does not match the keyring.
+fn sync_encryption_file(context: &Context, round: &Round) -> Result<()> {
     if round.encryption.keyring.file.is_empty() {
         return Ok(());
     }
-    let manifest = context.files.newest_manifest(Component::ApiServer);
-    kubeadm::check_encryption_flag(&manifest?.unwrap_or_default())?;
+    let manifest = context.files.newest_manifest(Component::ApiServer)?;
+    kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
+
     let keyring = &round.encryption.keyring;
     let (text, hash) = match round.encryption.file(&context.files.kubernetes("pki/sa.key")) {
         Ok(file) => file,
@@ -365,145 +443,160 @@ fn write_keys(context: &Context, round: &Round) -> Result<()> {
         Err(_) if keyring.proved && keyring.file.first() == Some(&Provider::Identity) => {
             return Ok(());
         }
-        Err(why) => return Err(why.into()),
+        Err(error) => return Err(error.into()),
     };
-    let old = context.files.encryption_file()?;
-    if old.as_ref() != Some(&text) {
+
+    let old_text = context.files.encryption_file()?;
+    if old_text.as_ref() != Some(&text) {
         info!("updating the encryption file");
     }
     context.files.write_encryption_file(&text, &hash).map_err(Error::from)
 }
 
-/// Takes or releases the lock. Another writer in between makes the call fail. The next restart
-/// waits for a while if this one has `restarted` something.
-pub(crate) async fn lock(round: &Round, holder: Option<&Holder>, restarted: bool) -> Result<()> {
+/// Acquires the restart lock for `holder`, or releases it if `holder` is `None`. Releasing it with
+/// `has_restarted` starts the settle period that delays the next restart.
+///
+/// A conflict with another writer is ignored. The next round shows who holds the lock.
+// RENAME lock=set_restart_lock
+pub(crate) async fn lock(
+    round: &Round,
+    holder: Option<&Holder>,
+    has_restarted: bool,
+) -> Result<()> {
     let mut lease = round.leases.get(RESTART).cloned().unwrap_or_else(|| leases::new(RESTART));
-    let identity = |it: &Holder| format!("{}/{}/{}", it.host, it.component.name(), it.revision);
-    leases::renew(&mut lease, holder.map(identity));
-    if holder.is_none() && restarted {
+    let format_identity = |holder: &Holder| {
+        format!("{}/{}/{}", holder.host, holder.component.name(), holder.revision)
+    };
+    leases::renew(&mut lease, holder.map(format_identity));
+    if holder.is_none() && has_restarted {
         leases::annotate(&mut lease, "ended", now().to_string());
     }
-    let written = leases::write(&round.server, &lease).await;
+
+    let result = leases::write(&round.server, &lease).await;
     crash::after(format!("{lease:?}"));
-    Ok(allow_conflict(written)?)
+    Ok(allow_conflict(result)?)
 }
 
-/// Gives etcd's leadership to another voter, so that the restart interrupts no write. The restart
-/// does not depend on it.
-async fn hand_over(context: &Context, round: &Round) {
+/// If the local member is the leader, transfers leadership to another voter so that the restart
+/// does not interrupt writes. This is best effort: the restart proceeds either way.
+async fn transfer_leadership(context: &Context, round: &Round) {
     let members = round.view.members.iter().flatten();
-    let own = members.clone().find(|member| member.host.as_ref() == Some(&context.node));
-    if !own.is_some_and(|member| member.leader) {
+    let local_member = members.clone().find(|member| member.host.as_ref() == Some(&context.node));
+    if !local_member.is_some_and(|member| member.leader) {
         return;
     }
-    for heir in members.filter(|member| !member.leader && !member.learner && member.healthy) {
-        match context.etcd.move_leader(OWN, heir.id).await {
+
+    for candidate in members.filter(|member| !member.leader && !member.learner && member.healthy) {
+        match context.etcd.move_leader(OWN, candidate.id).await {
             Ok(()) => return,
-            Err(why) => info!("leadership is not transferred for now: {why}"),
+            Err(error) => info!("leadership is not transferred for now: {error}"),
         }
     }
 }
 
 /// Returns the manifest of a new revision: kubeadm's text with the operator's additions.
-fn next_manifest(
+fn build_next_manifest(
     context: &Context,
     round: &Round,
     component: Component,
     revision: u32,
 ) -> Result<String> {
-    let text = context.files.newest_manifest(component)?;
-    let text = text.ok_or(Error::NoManifest(component))?;
-    let mut text = manifest::with_revision(&text, revision);
+    let base_manifest =
+        context.files.newest_manifest(component)?.ok_or(Error::NoManifest(component))?;
+    let mut manifest = manifest::with_revision(&base_manifest, revision);
+
     let kind = KINDS.iter().find(|kind| kind.component == Some(component));
     if let Some(object) = kind.and_then(|kind| round.objects.get(kind.name)) {
         for (name, value) in &object.spec.arguments {
-            text = manifest::with_flag(&text, name, value);
+            manifest = manifest::with_flag(&manifest, name, value);
         }
         if component == Component::Etcd {
-            text = archive::with_flags(&text, &object.spec);
+            manifest = archive::with_flags(&manifest, &object.spec);
         }
     }
     if component == Component::ApiServer && !round.encryption.keyring.file.is_empty() {
-        text = with_encryption(&text);
+        manifest = with_encryption(&manifest);
     }
-    Ok(text)
+    Ok(manifest)
 }
 
-/// Returns the API server's manifest with the flags and the mount of the encryption file.
-pub(crate) fn with_encryption(text: &str) -> String {
-    let text =
-        manifest::with_mount(text, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
-    kubeadm::FLAGS.iter().fold(text, |text, (name, value)| manifest::with_flag(&text, name, value))
+/// Adds the flags and the volume mount for the encryption file to an API server's manifest.
+pub(crate) fn with_encryption(yaml: &str) -> String {
+    let mut yaml =
+        manifest::with_mount(yaml, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
+    for (name, value) in kubeadm::FLAGS {
+        yaml = manifest::with_flag(&yaml, name, value);
+    }
+    yaml
 }
 
-/// Puts a manifest in place on a host that has none.
-async fn start(
+/// Installs a component's manifest on a host that has none. etcd joins the cluster if necessary.
+async fn start_component(
     context: &Context,
     round: &Round,
     component: Component,
     revision: u32,
 ) -> Result<()> {
-    let mut text = next_manifest(context, round, component, revision)?;
+    let mut manifest = build_next_manifest(context, round, component, revision)?;
     let (flag, path) = kubeadm::FLAGS[0];
-    if manifest::flag(&text, flag) == Some(path) && round.encryption.keyring.file.is_empty() {
-        // After a restore from before the encryption, no other API server has this host's keys.
+    if manifest::flag(&manifest, flag) == Some(path) && round.encryption.keyring.file.is_empty() {
+        // After restoring a backup that predates encryption, only this host has these keys.
+        // Drop the flags, provided that no stored value is encrypted.
         if rewrite::read(context, round, Provider::Identity).await?.others.is_empty() {
-            text = kubeadm::FLAGS
-                .iter()
-                .fold(text, |text, (name, _)| manifest::without_flag(&text, name));
+            for (name, _) in kubeadm::FLAGS {
+                manifest = manifest::without_flag(&manifest, name);
+            }
         }
     }
+
     if component == Component::Etcd {
-        if manifest::data_path(&text).as_deref() != Some(kubeadm::DATA_DIR) {
+        if manifest::data_path(&manifest).as_deref() != Some(kubeadm::DATA_DIR) {
             return Err(Error::OtherDataPath);
         }
-        let joining = joining(&round.view, &context.node, context.files.has_data()?)?;
-        if let Joining::Join { add, set_aside } = joining {
-            let cluster = join(context, round, &text, add).await?;
+        let join_plan = joining(&round.view, &context.node, context.files.has_data()?)?;
+        if let Joining::Join { add, set_aside } = join_plan {
+            let initial_cluster = join_cluster(context, round, &manifest, add).await?;
             if set_aside {
-                let aside = context.files.set_data_aside()?;
-                info!("data of another cluster is in {}", aside.display());
-                crash::after(aside);
+                let aside_dir = context.files.set_data_aside()?;
+                info!("data of another cluster is in {}", aside_dir.display());
+                crash::after(aside_dir);
             }
-            text = manifest::with_flag(&text, "initial-cluster-state", "existing");
-            text = manifest::with_flag(&text, "initial-cluster", &cluster);
+            manifest = manifest::with_flag(&manifest, "initial-cluster-state", "existing");
+            manifest = manifest::with_flag(&manifest, "initial-cluster", &initial_cluster);
         }
     }
+
     info!("{} is starting at revision {revision}", component.name());
-    install(context, round, component, revision, &text)
+    Ok(context.files.install(component, revision, &manifest, requested_at(round, component))?)
 }
 
-fn install(
-    context: &Context,
-    round: &Round,
-    component: Component,
-    revision: u32,
-    text: &str,
-) -> Result<()> {
-    let installed =
-        context.files.install(component, revision, text, requested_at(round, component));
-    installed.map_err(Error::from)
-}
-
+/// Returns when a component's current rollout was requested, in seconds since the Unix epoch.
 fn requested_at(round: &Round, component: Component) -> u64 {
     round.view.rollouts.get(&component).map_or(0, |rollout| rollout.status.requested_at)
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
-async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result<String> {
-    let flag = |name| manifest::flag(text, name).ok_or(Error::MissingFlag(name));
-    let own = flag("name")?;
-    let peer_url = flag("initial-advertise-peer-urls")?;
+async fn join_cluster(
+    context: &Context,
+    round: &Round,
+    manifest: &str,
+    needs_add: bool,
+) -> Result<String> {
+    let require_flag = |name| manifest::flag(manifest, name).ok_or(Error::MissingFlag(name));
+    let local_name = require_flag("name")?;
+    let peer_url = require_flag("initial-advertise-peer-urls")?;
+
     let (endpoint, mut members) = context.member_list(&round.addresses).await?;
-    if add {
+    if needs_add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;
-        info!("{own} is a learner now");
+        info!("{local_name} is a learner now");
         crash::after(format!("{members:?}"));
     }
+
     let entries = members.iter().flat_map(|member| {
         // A member that has not started has no name yet.
         let name = match &*member.name {
-            _ if member.peer_ur_ls.iter().any(|url| url == peer_url) => own.to_owned(),
+            _ if member.peer_ur_ls.iter().any(|url| url == peer_url) => local_name.to_owned(),
             "" => format!("{:x}", member.id),
             name => name.to_owned(),
         };
@@ -522,50 +615,67 @@ mod tests {
     use crate::context::tests::{offline, with_target};
 
     #[test]
-    fn start_times_are_read_from_metrics() {
+    fn metric_parses_process_start_time() {
         let metrics = "# TYPE x gauge\nprocess_start_time_seconds 1.76647e+09\nother 1\n";
-        assert_eq!(archive::metric(metrics, START_TIME), Some(1_766_470_000.0));
-        assert_eq!(archive::metric("nothing", START_TIME), None);
+        assert_eq!(archive::metric(metrics, START_TIME_METRIC), Some(1_766_470_000.0));
+        assert_eq!(archive::metric("nothing", START_TIME_METRIC), None);
     }
 
     #[tokio::test]
-    async fn a_failed_revision_that_votes_stays_while_another_member_is_down() {
+    async fn revert_of_voting_member_is_rejected_while_peer_is_unhealthy() {
         let (context, mut round) = offline("revert");
         with_target(&mut round, "a");
         let step = Step::Revert(Component::Etcd, 2, Some(1));
-        for (votes, healthy, stays) in
+
+        for (is_voting, is_peer_healthy, is_rejected) in
             [(true, false, true), (true, true, false), (false, false, false)]
         {
             let host = Some("b".to_owned());
-            let other =
-                Member { id: 2, host, learner: false, started: true, healthy, leader: false };
-            round.view.members = Some(vec![other]);
-            let checked = check_revert(&context, &round, &step, async { votes }).await;
-            assert_eq!(checked.is_err(), stays, "votes {votes}, healthy {healthy}");
+            let peer = Member {
+                id: 2,
+                host,
+                learner: false,
+                started: true,
+                healthy: is_peer_healthy,
+                leader: false,
+            };
+            round.view.members = Some(vec![peer]);
+            let result = check_revert_is_safe(&context, &round, &step, async { is_voting }).await;
+            assert_eq!(
+                result.is_err(),
+                is_rejected,
+                "votes {is_voting}, healthy {is_peer_healthy}"
+            );
         }
     }
 
     #[test]
-    fn a_replaced_sa_key_blocks_the_agent_only_while_values_may_need_a_key() {
+    fn changed_sa_key_blocks_agent_until_decryption_is_complete() {
         let (context, mut round) = offline("sa-key");
         let sa_key = context.files.kubernetes("pki/sa.key");
-        let pem = |key| format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
+        let format_pem =
+            |key| format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
         fs::create_dir_all(context.files.kubernetes("pki")).unwrap();
-        fs::write(&sa_key, pem("AAAA")).unwrap();
-        let file = vec![Provider::Key(1, Cipher::AesCbc), Provider::Identity];
-        let keyring = Keyring { file, newest: 1, proved: true, ..Keyring::default() };
-        round.encryption = round.encryption.with(keyring, &sa_key).unwrap();
-        write_keys(&context, &round).unwrap();
-        let before = context.files.encryption_file().unwrap();
+        fs::write(&sa_key, format_pem("AAAA")).unwrap();
 
-        fs::write(&sa_key, pem("BBBB")).unwrap();
-        assert!(write_keys(&context, &round).unwrap_err().to_string().contains("differs"));
+        let providers = vec![Provider::Key(1, Cipher::AesCbc), Provider::Identity];
+        let keyring = Keyring { file: providers, newest: 1, proved: true, ..Keyring::default() };
+        round.encryption = round.encryption.with(keyring, &sa_key).unwrap();
+        sync_encryption_file(&context, &round).unwrap();
+        let original_file = context.files.encryption_file().unwrap();
+
+        fs::write(&sa_key, format_pem("BBBB")).unwrap();
+        assert!(
+            sync_encryption_file(&context, &round).unwrap_err().to_string().contains("differs")
+        );
+
+        // Make `Identity` the write provider, as decryption does.
         round.encryption.keyring.file.reverse();
-        for proved in [false, true] {
-            round.encryption.keyring.proved = proved;
-            assert_eq!(write_keys(&context, &round).is_ok(), proved);
+        for is_verified in [false, true] {
+            round.encryption.keyring.proved = is_verified;
+            assert_eq!(sync_encryption_file(&context, &round).is_ok(), is_verified);
         }
-        assert_eq!(context.files.encryption_file().unwrap(), before);
+        assert_eq!(context.files.encryption_file().unwrap(), original_file);
         fs::remove_dir_all(&context.flags.root).unwrap();
     }
 }

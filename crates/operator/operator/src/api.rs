@@ -1,4 +1,4 @@
-//! One API server, which is asked live: a safety check must not rest on a cache.
+//! A client for one Kubernetes API server. It caches nothing, as safety checks need live data.
 
 use std::error::Error as _;
 use std::path::Path;
@@ -10,28 +10,28 @@ use kube::config::AuthInfo;
 use kube::{Client, Config};
 use parking_lot::Mutex;
 
-/// Timeout of a call, including a new connection.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a request, including the time to connect.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reason why a call has failed.
+/// A failed request to an API server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// The server has refused the call, with this status code and message.
+    /// The server rejected the request with this HTTP status code and message.
     #[error("{0}: {1}")]
     Refused(u16, String),
-    /// No usable response has arrived. The server may have carried out the call.
-    #[error("{0}: {causes}", causes = with_causes(.1))]
+    /// No usable response arrived from this URL. The server may have executed the request.
+    #[error("{0}: {causes}", causes = format_with_root_cause(.1))]
     Failed(String, Box<kube::Error>),
-    /// A Lease cannot be signed or checked.
+    /// The key that signs and verifies Leases is unavailable.
     #[error(transparent)]
     Key(#[from] crate::keys::KeyError),
-    /// The server may still carry out the call.
+    /// The request to this URL timed out. The server may still execute it.
     #[error("{0}: no response in time")]
     Timeout(String),
 }
 
-/// Returns an error with its innermost cause, which says why a connection has failed.
-fn with_causes(error: &kube::Error) -> String {
+/// Formats an error with its innermost cause, which explains why a connection failed.
+fn format_with_root_cause(error: &kube::Error) -> String {
     match std::iter::successors(error.source(), |&cause| cause.source()).skip(1).last() {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
@@ -40,31 +40,39 @@ fn with_causes(error: &kube::Error) -> String {
 
 impl ApiError {
     /// Returns whether the object does not exist.
+    // RENAME is_missing=is_not_found
     pub(crate) fn is_missing(&self) -> bool {
         matches!(self, ApiError::Refused(404, _))
     }
 
-    /// Returns whether the object was changed by another writer, or exists already.
+    /// Returns whether the object was changed by another writer, or already exists.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, ApiError::Refused(409, _))
     }
 }
 
-/// Returns the options of a server-side apply, by which the operator owns the fields that it sets.
+/// Returns the parameters of a server-side apply that makes the operator own the fields it sets.
+// RENAME as_owner=force_apply_params
 pub(crate) fn as_owner() -> PatchParams {
     PatchParams::apply("mainstay-operator").force()
 }
 
-/// Accepts that another host has done the same.
+/// Treats a conflict as success, because it means that another host wrote the object first.
+// RENAME allow_conflict=ignore_conflict
 pub(crate) fn allow_conflict<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
-    result.map(drop).or_else(|error| if error.is_conflict() { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if !error.is_conflict() => Err(error),
+        _ => Ok(()),
+    }
 }
 
-/// One API server. Clones share the connections.
+/// A client for one API server. Clones share their connections.
 #[derive(Clone)]
+// RENAME Server=ApiClient
 pub(crate) struct Server {
     pub(crate) url: String,
-    /// kubeadm's directory of certificates.
+    /// kubeadm's certificate directory.
+    // RENAME pki=pki_dir
     pub(crate) pki: Arc<Path>,
     client: Arc<Mutex<Option<Client>>>,
 }
@@ -74,12 +82,13 @@ impl Server {
         Server { url: url.to_owned(), pki: pki.into(), client: Arc::default() }
     }
 
-    /// Returns whether the server answers `/readyz` with 200.
+    /// Returns whether `/readyz` responds with status 200.
     pub(crate) async fn is_ready(&self) -> bool {
         self.text("/readyz").await.is_ok()
     }
 
-    /// Returns the text at `path`.
+    /// Sends a GET request for `path` and returns the response body.
+    // RENAME text=get_text
     pub(crate) async fn text(&self, path: &str) -> Result<String, ApiError> {
         self.call(|client| async move {
             let request = hyper::Request::get(path).body(Vec::new());
@@ -88,19 +97,22 @@ impl Server {
         .await
     }
 
-    /// Makes a call within [`TIMEOUT`].
+    /// Runs `call` with a kube client, giving up after [`REQUEST_TIMEOUT`].
     pub(crate) async fn call<T, F: Future<Output = kube::Result<T>>>(
         &self,
         call: impl FnOnce(Client) -> F,
     ) -> Result<T, ApiError> {
-        let called = tokio::time::timeout(TIMEOUT, async { call(self.client()?).await }).await;
-        let error = match called {
+        let result =
+            tokio::time::timeout(REQUEST_TIMEOUT, async { call(self.client()?).await }).await;
+        let error = match result {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(kube::Error::Api(status))) => ApiError::Refused(status.code, status.message),
             Ok(Err(error)) => ApiError::Failed(self.url.clone(), Box::new(error)),
             Err(_) => ApiError::Timeout(self.url.clone()),
         };
-        // A new client reads the certificates again, which kubeadm may have renewed.
+
+        // Discard the client after a transport error or a 401. A new client reloads the
+        // certificates, which kubeadm may have renewed.
         if !matches!(error, ApiError::Refused(400 | 402.., _)) {
             *self.client.lock() = None;
         }
@@ -108,23 +120,25 @@ impl Server {
     }
 
     fn client(&self) -> kube::Result<Client> {
-        let mut known = self.client.lock();
-        if let Some(client) = &*known {
+        let mut cached_client = self.client.lock();
+        if let Some(client) = &*cached_client {
             return Ok(client.clone());
         }
-        let file = |name| Some(self.pki.join(name).to_string_lossy().into_owned());
-        let url = self.url.parse::<hyper::Uri>().map_err(|e| kube::Error::HttpError(e.into()))?;
+
+        let pki_path = |name| Some(self.pki.join(name).to_string_lossy().into_owned());
+        let url =
+            self.url.parse::<hyper::Uri>().map_err(|error| kube::Error::HttpError(error.into()))?;
         let mut config = Config::new(url);
         config.root_cert_file = Some(self.pki.join("ca.crt"));
-        // Otherwise kube also loads the CAs of the system, and fails on a host that has none.
+        // Otherwise kube also loads the system's CAs, and fails on a host that has none.
         config.root_cert = Some(Vec::new());
         config.auth_info = AuthInfo {
-            client_certificate: file("apiserver-kubelet-client.crt"),
-            client_key: file("apiserver-kubelet-client.key"),
+            client_certificate: pki_path("apiserver-kubelet-client.crt"),
+            client_key: pki_path("apiserver-kubelet-client.key"),
             ..AuthInfo::default()
         };
-        // The next round tries again, with a new look at the cluster.
+        // Retrying is left to the next round, which observes the cluster again first.
         config.default_retry = false;
-        Ok(known.insert(Client::try_from(config)?).clone())
+        Ok(cached_client.insert(Client::try_from(config)?).clone())
     }
 }

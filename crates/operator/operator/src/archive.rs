@@ -1,4 +1,4 @@
-//! The archive of `spec.archive`: its files on this host, its health, and its verification.
+//! Manages the archive configured in `spec.archive`: local files, health checks and verification.
 
 use std::fs;
 use std::io;
@@ -11,132 +11,158 @@ use mainstay_operator_plan::Component;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use tracing::info;
 
-use crate::context::{Context, now};
+use crate::context::{ArchiveVerification, Context, now};
 use crate::error::{ArchiveFault, Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
 use crate::kinds::{ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, ARCHIVE_VOLUME, OperandSpec};
 use crate::{backups, keys, manifest};
 
-/// Time between two verifications unless `verifyEvery` is set.
-const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// Longest time between a failed verification and the next attempt.
-const VERIFY_RETRY: Duration = Duration::from_secs(600);
-/// Time in which the member has to answer a scrape.
+/// Interval between verifications if `verifyEvery` is not set.
+const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Maximum delay between a failed verification and the next attempt.
+const VERIFY_RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// Timeout of a request for the member's metrics.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the manifest of etcd with the flags of `spec.archive`, and without those of a former one.
-pub(crate) fn with_flags(text: &str, spec: &OperandSpec) -> String {
-    let mut text = text.to_owned();
-    if spec.archive.is_none() && manifest::flag(&text, "archive-keys") == Some(ARCHIVE_KEYS) {
-        text = ARCHIVE_FLAGS.iter().fold(text, |text, name| manifest::without_flag(&text, name));
+/// Returns etcd's manifest with the flags for `spec.archive`. If that field is unset, removes the
+/// archive flags that the operator added earlier, but keeps manually configured ones.
+// RENAME with_flags=with_archive_flags
+pub(crate) fn with_flags(yaml: &str, spec: &OperandSpec) -> String {
+    let mut yaml = yaml.to_owned();
+    if spec.archive.is_none() && manifest::flag(&yaml, "archive-keys") == Some(ARCHIVE_KEYS) {
+        for name in ARCHIVE_FLAGS {
+            yaml = manifest::without_flag(&yaml, name);
+        }
     }
+
     if spec.archive.as_ref().is_some_and(|archive| archive.url.starts_with("file:")) {
-        // A disk that is mounted below the volume later reaches the running member.
+        // Lets the running member see a disk that is later mounted under the volume.
         let option = "mountPropagation: HostToContainer";
-        text = manifest::with_mount(&text, "etcd-archive", ARCHIVE_VOLUME, option);
+        yaml = manifest::with_mount(&yaml, "etcd-archive", ARCHIVE_VOLUME, option);
     }
-    spec.archive_flags()
-        .iter()
-        .fold(text, |text, (name, value)| manifest::with_flag(&text, name, value))
+
+    for (name, value) in spec.archive_flags() {
+        yaml = manifest::with_flag(&yaml, name, value);
+    }
+    yaml
 }
 
-/// Adds the key of `pki/sa.key` to the key file. Earlier keys stay, for the objects that have them.
-/// Creates an empty file of settings if the administrator has supplied none.
+/// Adds the key derived from `pki/sa.key` to the archive's key file. Older keys are kept, because
+/// existing objects are encrypted with them. Also creates the store's settings file if missing.
 ///
 /// # Errors
-/// A file cannot be read or written.
+/// Fails if a file cannot be read or written.
+// RENAME write_files=write_key_and_config_files
 pub(crate) fn write_files(files: &Files) -> Result<()> {
     let (name, secret) = keys::of_archive(&files.kubernetes("pki/sa.key"))?;
-    let write = |path: &Path, text: &str| {
+    let write_file = |path: &Path, text: &str| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         files::write_bytes(path.parent().unwrap_or(path), &name, text.as_bytes())
     };
-    let keys = files.on_host(ARCHIVE_KEYS);
-    let config = files.on_host(ARCHIVE_CONFIG);
-    let old =
-        files::optional(fs::read_to_string(&keys))?.unwrap_or_else(|| "providers:\n".to_owned());
-    if !old.contains(&secret) {
-        write(
-            &keys,
+
+    let keys_path = files.on_host(ARCHIVE_KEYS);
+    let config_path = files.on_host(ARCHIVE_CONFIG);
+    let old_keys = files::optional(fs::read_to_string(&keys_path))?
+        .unwrap_or_else(|| "providers:\n".to_owned());
+    if !old_keys.contains(&secret) {
+        write_file(
+            &keys_path,
             &format!(
                 "{}\n- aesgcm: {{keys: [{{name: {name}, secret: \"{secret}\"}}]}}\n",
-                old.trim_end()
+                old_keys.trim_end()
             ),
         )?;
     }
-    if !config.exists() {
-        write(&config, "# Settings of the store, such as AWS_ACCESS_KEY_ID=...\n")?;
+
+    if !config_path.exists() {
+        write_file(&config_path, "# Settings of the store, such as AWS_ACCESS_KEY_ID=...\n")?;
     }
     Ok(())
 }
 
-/// Checks the archive of this host's member, and verifies it if that is due.
+/// Checks the health of the local member's archive, and verifies the archive when that is due.
 ///
 /// # Errors
-/// Why the archive is degraded.
+/// Returns the reason why the archive is degraded, or `SpecUnknown` if the API is unavailable.
+// RENAME round=reconcile
 pub(crate) async fn round(context: &Context) -> Result<()> {
     let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
-    let Some(wanted) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive)
-    else {
+    let Some(spec) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive) else {
         return Ok(());
     };
-    let Some(text) = context.files.manifest(Component::Etcd)? else { return Ok(()) };
+    let Some(manifest) = context.files.manifest(Component::Etcd)? else { return Ok(()) };
+
     let options = Options::default();
-    let scraped = tokio::time::timeout(
+    let scrape = tokio::time::timeout(
         SCRAPE_TIMEOUT,
-        http_get(manifest::metrics_url(&text), &options, "/metrics"),
+        http_get(manifest::metrics_url(&manifest), &options, "/metrics"),
     );
-    let metrics = scraped.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
-    let has_url = manifest::flag(&text, "archive-url") == Some(&wanted.url);
-    if has_url && wanted.url.starts_with("file:") && !manifest::has_mount(&text, ARCHIVE_VOLUME) {
+    let metrics = scrape.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
+
+    let has_url = manifest::flag(&manifest, "archive-url") == Some(&spec.url);
+    if has_url && spec.url.starts_with("file:") && !manifest::has_mount(&manifest, ARCHIVE_VOLUME) {
         return Err(ArchiveFault::NoVolume.into());
     }
-    // Only a verification that succeeds ends the lag that a failed one has caused.
-    let health = match check(&metrics, has_url) {
+
+    // Continue despite lag: if a failed verification caused it, only a successful one clears it.
+    let health = match check_health(&metrics, has_url) {
         Err(fault @ (ArchiveFault::GoMember | ArchiveFault::NoFlags)) => return Err(fault.into()),
         health => health.map_err(Error::from),
     };
-    let value = |name| metric(&metrics, name).unwrap_or(0.0);
-    // Only one member of a cluster is active, so one agent at a time verifies.
-    if value("mainstay_archive_active") == 0.0
-        || value("mainstay_archive_base_timestamp_seconds") == 0.0
+
+    let metric_or_zero = |name| metric(&metrics, name).unwrap_or(0.0);
+    // Only one member archives at a time, so only one agent verifies.
+    if metric_or_zero("mainstay_archive_active") == 0.0
+        || metric_or_zero("mainstay_archive_base_timestamp_seconds") == 0.0
     {
         return health;
     }
-    let every = wanted
+
+    let interval = spec
         .verify_every
         .as_deref()
         .and_then(mainstay_cli::duration::parse)
-        .unwrap_or(VERIFY_EVERY);
-    let last = context.last_verification.lock().clone();
-    let is_verified =
-        now() as f64 - value("mainstay_archive_verified_timestamp_seconds") < every.as_secs_f64();
-    let failure = match last {
-        Some((at, Some(why))) if at.elapsed() < every.min(VERIFY_RETRY) => Some(why),
-        // The member's metric follows within a minute.
-        Some((at, None)) if at.elapsed() < every.min(VERIFY_RETRY) => None,
-        _ if is_verified => None,
-        _ => {
-            let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
+        .unwrap_or(DEFAULT_VERIFY_INTERVAL);
+    let recent_attempt = context
+        .last_verification
+        .lock()
+        .clone()
+        .filter(|attempt| attempt.finished_at.elapsed() < interval.min(VERIFY_RETRY_DELAY_MAX));
+    let is_recently_verified = now() as f64
+        - metric_or_zero("mainstay_archive_verified_timestamp_seconds")
+        < interval.as_secs_f64();
+
+    let failure = match recent_attempt {
+        // Reuse a recent success too, as the member's metric can lag by up to a minute.
+        Some(attempt) => attempt.failure,
+        None if is_recently_verified => None,
+        None => {
+            let db_size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
             let files = context.files.clone();
-            let timeline = value("mainstay_archive_timeline");
-            let verified =
-                tokio::task::spawn_blocking(move || verify(&files, &wanted.url, timeline, size));
-            let failure =
-                verified.await.map_err(io::Error::other)?.err().map(|why| why.to_string());
-            context.last_verification.lock().insert((Instant::now(), failure)).1.clone()
+            let timeline = metric_or_zero("mainstay_archive_timeline");
+            let task = tokio::task::spawn_blocking(move || {
+                verify_archive(&files, &spec.url, timeline, db_size)
+            });
+            let result = task.await.map_err(io::Error::other)?;
+
+            let failure = result.err().map(|error| error.to_string());
+            *context.last_verification.lock() =
+                Some(ArchiveVerification { finished_at: Instant::now(), failure: failure.clone() });
+            failure
         }
     };
-    failure.map_or(health, |why| Err(Error::from(ArchiveFault::Verification(why))))
+    failure.map_or(health, |reason| Err(Error::from(ArchiveFault::Verification(reason))))
 }
 
-/// Returns the value of a metric without labels.
+/// Returns the value of an unlabeled metric in Prometheus text output.
+// RENAME metric=parse_metric
 pub(crate) fn metric(metrics: &str, name: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-fn check(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
+/// Checks a member's archive metrics. `has_url` is whether its manifest has the desired URL.
+fn check_health(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
     if !metrics.contains("\nmainstay_") {
         return Err(ArchiveFault::GoMember);
     }
@@ -150,27 +176,32 @@ fn check(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
     }
 }
 
-/// Returns the arguments of `etcdutl archive` for the archive of this host's member.
+/// Returns the `etcdutl archive` arguments that open the local member's archive.
+// RENAME arguments=etcdutl_args
 pub(crate) fn arguments(files: &Files, url: &str) -> [String; 3] {
-    let path = |path| files.on_host(path).display().to_string();
+    let resolve = |path| files.on_host(path).display().to_string();
+    let url = match url.strip_prefix("file://") {
+        Some(path) => format!("file://{}", resolve(path)),
+        None => url.to_owned(),
+    };
     [
-        url.strip_prefix("file://")
-            .map_or_else(|| url.to_owned(), |it| format!("file://{}", path(it))),
-        format!("--archive-config={}", path(ARCHIVE_CONFIG)),
-        format!("--archive-keys={}", path(ARCHIVE_KEYS)),
+        url,
+        format!("--archive-config={}", resolve(ARCHIVE_CONFIG)),
+        format!("--archive-keys={}", resolve(ARCHIVE_KEYS)),
     ]
 }
 
-fn verify(files: &Files, url: &str, timeline: f64, size: u64) -> io::Result<()> {
-    let scratch = files.on_host(files::BACKUPS).join(".verify");
-    files::create_private(&scratch)?;
-    backups::check_room(&scratch, size)?;
+fn verify_archive(files: &Files, url: &str, timeline: f64, db_size: u64) -> io::Result<()> {
+    let scratch_dir = files.on_host(files::BACKUPS).join(".verify");
+    files::create_private(&scratch_dir)?;
+    backups::check_room(&scratch_dir, db_size)?;
+
     let mut etcdutl = Command::new("etcdutl");
     etcdutl
         .args(["archive", "verify"])
         .args(arguments(files, url))
         .arg(format!("--timeline={timeline}"));
-    backups::run(etcdutl.arg("--dir").arg(&scratch))?;
+    backups::run(etcdutl.arg("--dir").arg(&scratch_dir))?;
     info!("the archive is verified");
     Ok(())
 }
@@ -180,48 +211,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_come_and_go_with_the_field() {
-        let plain = include_str!("../../../../deploy/kubeadm-etcd.yaml");
+    fn manifest_archive_flags_follow_spec_archive() {
+        let base_manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let spec = serde_json::from_str(r#"{"archive": {"url": "s3://a/b"}}"#).unwrap();
-        let text = with_flags(plain, &spec);
-        assert_eq!(manifest::flag(&text, "archive-url"), Some("s3://a/b"));
-        assert_eq!(with_flags(&text, &spec), text);
-        assert_eq!(with_flags(&text, &OperandSpec::default()), plain);
-        let spec = r#"{"archive": {"url": "file:///var/lib/etcd-archive/nfs"}}"#;
-        let with_volume = with_flags(plain, &serde_json::from_str(spec).unwrap());
-        assert!(manifest::has_mount(&with_volume, ARCHIVE_VOLUME));
-        assert_eq!(manifest::data_path(&with_volume), manifest::data_path(plain));
-        let by_hand = manifest::with_flag(plain, "archive-url", "s3://own");
-        assert_eq!(with_flags(&by_hand, &OperandSpec::default()), by_hand);
+        let s3_manifest = with_flags(base_manifest, &spec);
+        assert_eq!(manifest::flag(&s3_manifest, "archive-url"), Some("s3://a/b"));
+        assert_eq!(with_flags(&s3_manifest, &spec), s3_manifest);
+        assert_eq!(with_flags(&s3_manifest, &OperandSpec::default()), base_manifest);
+
+        let spec_json = r#"{"archive": {"url": "file:///var/lib/etcd-archive/nfs"}}"#;
+        let file_manifest = with_flags(base_manifest, &serde_json::from_str(spec_json).unwrap());
+        assert!(manifest::has_mount(&file_manifest, ARCHIVE_VOLUME));
+        assert_eq!(manifest::data_path(&file_manifest), manifest::data_path(base_manifest));
+
+        let manual_manifest = manifest::with_flag(base_manifest, "archive-url", "s3://own");
+        assert_eq!(with_flags(&manual_manifest, &OperandSpec::default()), manual_manifest);
     }
 
     #[test]
-    fn metrics_show_what_is_wrong() {
-        let fault = |lag, conflict| {
+    fn archive_health_check_detects_faults_in_metrics() {
+        let detect_fault = |lag, conflict| {
             let metrics = format!(
                 "\nmainstay_archive_lag_seconds {lag}\nmainstay_archive_conflict {conflict}\n"
             );
-            check(&metrics, true).err()
+            check_health(&metrics, true).err()
         };
-        assert_eq!(fault(1, 0), None);
-        assert_eq!(fault(61, 0), Some(ArchiveFault::Lag));
-        assert_eq!(fault(1, 1), Some(ArchiveFault::Conflict));
-        assert_eq!(check("\netcd_server_has_leader 1\n", true), Err(ArchiveFault::GoMember));
-        assert_eq!(check("\nmainstay_stuck_threads 0\n", true), Err(ArchiveFault::NoFlags));
+
+        assert_eq!(detect_fault(1, 0), None);
+        assert_eq!(detect_fault(61, 0), Some(ArchiveFault::Lag));
+        assert_eq!(detect_fault(1, 1), Some(ArchiveFault::Conflict));
+        assert_eq!(check_health("\netcd_server_has_leader 1\n", true), Err(ArchiveFault::GoMember));
+        assert_eq!(check_health("\nmainstay_stuck_threads 0\n", true), Err(ArchiveFault::NoFlags));
     }
 
     #[test]
-    fn a_new_sa_key_adds_a_key_and_drops_none() {
+    fn changed_sa_key_adds_archive_key_and_keeps_old_keys() {
         let root = tempfile::tempdir().unwrap();
         let files = Files::new(root.path());
         fs::create_dir_all(files.kubernetes("pki/etcd")).unwrap();
-        for (key, count) in [("AAAA", 1), ("AAAA", 1), ("BBBB", 2)] {
+
+        for (key, expected_key_count) in [("AAAA", 1), ("AAAA", 1), ("BBBB", 2)] {
             let pem = format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
             fs::write(files.kubernetes("pki/sa.key"), pem).unwrap();
             write_files(&files).unwrap();
             assert_eq!(
                 fs::read_to_string(files.on_host(ARCHIVE_KEYS)).unwrap().matches("secret").count(),
-                count
+                expected_key_count
             );
         }
     }

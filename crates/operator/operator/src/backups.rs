@@ -1,6 +1,6 @@
-//! Scheduled backups: each host saves its own member, in the form that `cluster-restore.sh` takes.
+//! Scheduled backups. Each host backs up its own member in the format of `cluster-restore.sh`.
 //!
-//! A backup is a directory that gets its name only after the snapshot is verified.
+//! A backup is a directory, which is renamed to its final name only after its snapshot is verified.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -18,68 +18,78 @@ use crate::error::{Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
 
-/// Backups that are kept if `spec.backup.keep` is not set, as on OpenShift.
-const KEPT: usize = 15;
-/// Free space that a backup needs, as a multiple of the database. etcd often shares the disk.
-const ROOM_FACTOR: u64 = 4;
+/// Number of backups to keep if `spec.backup.keep` is not set. OpenShift has the same default.
+const DEFAULT_KEEP_COUNT: usize = 15;
+/// Free space required, as a multiple of the database size, since etcd often shares the disk.
+const FREE_SPACE_FACTOR: u64 = 4;
 /// Directory of the backup that is being written.
-const UNFINISHED: &str = ".new";
+const STAGING_DIR: &str = ".new";
 
-/// Makes a backup if the last one on this host is old enough, and removes the oldest ones.
+/// Creates a backup if one is due on this host, and then removes the oldest backups.
 ///
 /// # Errors
-/// The member is unhealthy, the disk is too full, or the snapshot is damaged.
+/// Fails if the member is unhealthy, the disk is too full, or the snapshot is damaged.
+// RENAME round=reconcile
 pub(crate) async fn round(context: &Context) -> Result<()> {
     let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
-    let Some(wanted) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup) else {
+    let Some(spec) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup) else {
         return Ok(());
     };
-    let every = mainstay_cli::duration::parse(&wanted.every).ok_or(Error::BackupSchedule)?;
-    let keep = wanted.keep.and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
+    let interval = mainstay_cli::duration::parse(&spec.every).ok_or(Error::BackupSchedule)?;
+    let keep_count =
+        spec.keep.and_then(|keep_count| keep_count.try_into().ok()).unwrap_or(DEFAULT_KEEP_COUNT);
     if context.refusal(&server).await?.is_some() {
         return Ok(());
     }
+
     let directory = context.flags.root.join(files::BACKUPS);
-    let made = back_up_if_due(context, &directory, every, keep).await;
-    made.map_err(|error| Error::Backup(directory, Box::new(error)))
+    let result = back_up_if_due(context, &directory, interval, keep_count).await;
+    result.map_err(|error| Error::Backup(directory, Box::new(error)))
 }
 
 async fn back_up_if_due(
     context: &Context,
     directory: &Path,
-    every: Duration,
-    keep: usize,
+    interval: Duration,
+    keep_count: usize,
 ) -> Result<()> {
-    let age = newest_age(directory)?;
-    let time = age.map_or(0, |age| now().saturating_sub(age.as_secs()));
-    context.metrics.last_backup.set(time.cast_signed());
-    if age.is_some_and(|age| age < every) {
+    let age = newest_backup_age(directory)?;
+    let last_backup_time = age.map_or(0, |age| now().saturating_sub(age.as_secs()));
+    context.metrics.last_backup.set(last_backup_time.cast_signed());
+    if age.is_some_and(|age| age < interval) {
         return Ok(());
     }
-    // Old data of a member that is cut off must not replace good backups.
+
+    // Stale data from a partitioned member must not displace good backups.
     if !context.etcd.is_healthy(OWN).await {
         return Err(Error::OwnMemberUnhealthy);
     }
-    let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
+
+    let db_size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
     let files = context.files.clone();
-    let to = directory.to_owned();
-    let work = move || prune(&to, &back_up(&files, &to, size)?, keep);
-    Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
+    let directory = directory.to_owned();
+    let task = tokio::task::spawn_blocking(move || {
+        let new_backup = create_backup(&files, &directory, db_size)?;
+        prune_backups(&directory, &new_backup, keep_count)
+    });
+    Ok(task.await.map_err(io::Error::other)??)
 }
 
-/// Returns the age of the newest backup.
-fn newest_age(directory: &Path) -> io::Result<Option<Duration>> {
+/// Returns the age of the newest backup in `directory`, which is created if it is missing.
+fn newest_backup_age(directory: &Path) -> io::Result<Option<Duration>> {
     files::create_private(directory)?;
     let mut ages = Vec::new();
     for backup in files::list_backups(directory)? {
-        // A backup from the future, after a clock went back, must not end the schedule.
-        ages.extend(fs::metadata(backup)?.modified()?.elapsed());
+        // Skip backups dated in the future, so that a clock set back does not stop the schedule.
+        if let Ok(age) = fs::metadata(backup)?.modified()?.elapsed() {
+            ages.push(age);
+        }
     }
     Ok(ages.into_iter().min())
 }
 
-/// Returns a `.tar.gz` of files that only root may read.
-fn pack(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
+/// Packs `(name, contents)` pairs into a `.tar.gz` whose files are readable only by root.
+fn pack_tar_gz(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, bytes) in files {
         let mut header = tar::Header::new_gnu();
@@ -93,77 +103,96 @@ fn pack(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     archive.into_inner()?.finish()
 }
 
-fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
-    let new = directory.join(UNFINISHED);
-    files::optional(fs::remove_dir_all(&new))?;
-    check_room(directory, size)?;
-    files::create_private(&new)?;
-    let time = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
-    let archive = pack(&files.resources_to_back_up()?)?;
-    files::write_bytes(&new, &format!("static_kuberesources_{time}.tar.gz"), &archive)?;
-    let snapshot = new.join(format!("snapshot_{time}.db"));
+/// Writes and verifies a backup under `directory`, and returns its path.
+fn create_backup(files: &Files, directory: &Path, db_size: u64) -> io::Result<PathBuf> {
+    let staging_dir = directory.join(STAGING_DIR);
+    files::optional(fs::remove_dir_all(&staging_dir))?;
+    check_room(directory, db_size)?;
+    files::create_private(&staging_dir)?;
+
+    let timestamp = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
+    let archive = pack_tar_gz(&files.resources_to_back_up()?)?;
+    files::write_bytes(
+        &staging_dir,
+        &format!("static_kuberesources_{timestamp}.tar.gz"),
+        &archive,
+    )?;
+
+    let snapshot_path = staging_dir.join(format!("snapshot_{timestamp}.db"));
     run(Command::new("etcdctl")
         .env("ETCDCTL_ENDPOINTS", OWN)
         .env("ETCDCTL_CACERT", files.kubernetes("pki/etcd/ca.crt"))
         .env("ETCDCTL_CERT", files.kubernetes("pki/apiserver-etcd-client.crt"))
         .env("ETCDCTL_KEY", files.kubernetes("pki/apiserver-etcd-client.key"))
         .args(["--dial-timeout=30s", "--command-timeout=1h", "snapshot", "save"])
-        .arg(&snapshot))?;
-    run(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot))?;
-    verify(&snapshot)?;
-    File::open(&new)?.sync_all()?;
-    let done = directory.join(time);
-    fs::rename(&new, &done)?;
+        .arg(&snapshot_path))?;
+    run(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot_path))?;
+    verify_checksum(&snapshot_path)?;
+
+    File::open(&staging_dir)?.sync_all()?;
+    let backup_dir = directory.join(timestamp);
+    fs::rename(&staging_dir, &backup_dir)?;
     mainstay_env_os::sync_directory_if_supported(directory)?;
-    info!("a verified backup is in {}", done.display());
-    Ok(done)
+    info!("a verified backup is in {}", backup_dir.display());
+    Ok(backup_dir)
 }
 
-/// Fails unless a copy of a db of this size leaves room for the member.
-pub(crate) fn check_room(directory: &Path, size: u64) -> io::Result<()> {
-    let disk = rustix::fs::statvfs(directory)?;
-    let free = disk.f_bavail * disk.f_frsize;
-    let need = size.saturating_mul(ROOM_FACTOR);
-    if free < need {
-        return Err(io::Error::other(format!("{free} bytes are free: {need} are needed")));
+/// Fails unless the disk can hold a copy of `db_size` bytes and still has space for the member.
+// RENAME check_room=check_free_space
+pub(crate) fn check_room(directory: &Path, db_size: u64) -> io::Result<()> {
+    let stats = rustix::fs::statvfs(directory)?;
+    let free_bytes = stats.f_bavail * stats.f_frsize;
+    let required_bytes = db_size.saturating_mul(FREE_SPACE_FACTOR);
+    if free_bytes < required_bytes {
+        return Err(io::Error::other(format!(
+            "{free_bytes} bytes are free: {required_bytes} are needed"
+        )));
     }
     Ok(())
 }
 
-/// Runs a tool. An error has its last line.
+/// Runs a command. If it fails, the error contains the last line of its standard error.
+// RENAME run=run_command
 pub(crate) fn run(command: &mut Command) -> io::Result<()> {
-    let why = match command.output() {
+    let reason = match command.output() {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => {
-            let text = String::from_utf8_lossy(&output.stderr);
-            format!("{}: {}", output.status, text.lines().last().unwrap_or_default())
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            format!("{}: {}", output.status, stderr.lines().last().unwrap_or_default())
         }
         Err(error) => error.to_string(),
     };
-    Err(io::Error::other(format!("{}: {why}", command.get_program().display())))
+    Err(io::Error::other(format!("{}: {reason}", command.get_program().display())))
 }
 
-/// Compares a snapshot with the SHA-256 at its end, as a restore will.
-fn verify(snapshot: &Path) -> io::Result<()> {
+/// Checks a snapshot file against its trailing SHA-256, as a restore would.
+fn verify_checksum(snapshot: &Path) -> io::Result<()> {
     let mut file = File::open(snapshot)?;
-    let mut sum = [0; digest::SHA256_OUTPUT_LEN];
-    let mut body = (&file).take(file.metadata()?.len().saturating_sub(sum.len() as u64));
-    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut checksum = [0; digest::SHA256_OUTPUT_LEN];
+    let mut body = (&file).take(file.metadata()?.len().saturating_sub(checksum.len() as u64));
+
+    let mut hasher = digest::Context::new(&digest::SHA256);
     let mut buffer = vec![0; 1 << 20];
-    while let count @ 1.. = body.read(&mut buffer)? {
-        hash.update(&buffer[..count]);
+    while let read_len @ 1.. = body.read(&mut buffer)? {
+        hasher.update(&buffer[..read_len]);
     }
-    file.read_exact(&mut sum)?;
-    if hash.finish().as_ref() == sum {
+
+    file.read_exact(&mut checksum)?;
+    if hasher.finish().as_ref() == checksum {
         return Ok(());
     }
     Err(io::Error::other("the snapshot does not match its checksum: check the disk"))
 }
 
-/// Removes the oldest backups beyond `keep`. The backup `new` stays, whatever the clock has done.
-fn prune(directory: &Path, new: &Path, keep: usize) -> io::Result<()> {
-    let others = files::list_backups(directory)?.into_iter().rev().filter(|backup| backup != new);
-    others.skip(keep.saturating_sub(1)).try_for_each(fs::remove_dir_all)
+/// Removes the oldest backups until `keep_count` remain. `new_backup` is always kept, even if a
+/// clock change makes it appear to be the oldest.
+fn prune_backups(directory: &Path, new_backup: &Path, keep_count: usize) -> io::Result<()> {
+    let other_backups =
+        files::list_backups(directory)?.into_iter().rev().filter(|backup| backup != new_backup);
+    for backup in other_backups.skip(keep_count.saturating_sub(1)) {
+        fs::remove_dir_all(backup)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -171,23 +200,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retention_spares_the_new_backup_and_renamed_ones() {
-        let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path();
+    fn prune_keeps_new_backup_and_renamed_backups() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path();
         let names = ["01_000000", "02_000000", "02_000000-kept", "03_000000"];
         let paths = names.map(|name| directory.join(format!("2026-01-{name}")));
-        paths.iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        prune(directory, &paths[0], 2).unwrap();
+        for path in &paths {
+            fs::create_dir_all(path).unwrap();
+        }
+
+        prune_backups(directory, &paths[0], 2).unwrap();
         assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
     }
 
     #[test]
-    fn damaged_snapshots_are_noticed() {
+    fn verify_checksum_rejects_damaged_snapshot() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-        let sum = digest::digest(&digest::SHA256, b"pages");
-        for (body, is_sound) in [("pages", true), ("paxes", false), ("", false)] {
-            fs::write(&path, [body.as_bytes(), sum.as_ref()].concat()).unwrap();
-            assert_eq!(verify(&path).is_ok(), is_sound);
+        let checksum = digest::digest(&digest::SHA256, b"pages");
+        for (body, is_valid) in [("pages", true), ("paxes", false), ("", false)] {
+            fs::write(&path, [body.as_bytes(), checksum.as_ref()].concat()).unwrap();
+            assert_eq!(verify_checksum(&path).is_ok(), is_valid);
         }
     }
 }

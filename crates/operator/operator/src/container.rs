@@ -1,8 +1,8 @@
-//! The container of a static pod: its restart, and the error in its log.
+//! Restarts the container of a static pod, and finds errors in its log.
 //!
-//! The kubelet replaces a changed pod only after it has asked the host's API server to delete the
-//! old mirror pod. Without its etcd that server gives no response for 34 seconds. A container that
-//! ends is started again at once, so a signal is the quick way to a restart.
+//! Before the kubelet replaces a changed pod, it asks the host's API server to delete the old
+//! mirror pod. While the local etcd is down, that request hangs for 34 seconds. A container that
+//! exits is restarted immediately, so sending a signal is the faster way to restart it.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -14,21 +14,21 @@ use mainstay_client::{Options, http_get};
 use mainstay_operator_plan::Component;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 
-/// Time between SIGTERM and SIGKILL, as for the pods of kubeadm.
+/// Time between SIGTERM and SIGKILL. It matches the grace period of kubeadm's pods.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// Time after the end of a container for which the kubelet counts it: its longest delay, and ten
-/// minutes in which the next one runs.
-const BACKOFF_MEMORY: Duration = Duration::from_secs(15 * 60);
-/// Address of the kubelet's `/healthz`, unless its configuration has another one.
-const KUBELET: &str = "http://127.0.0.1:10248";
-/// Time in which the kubelet has to answer.
+/// How long a container's exit counts toward the kubelet's restart backoff: the maximum delay of
+/// five minutes, plus the ten minutes that the next container must run to reset the backoff.
+const BACKOFF_WINDOW: Duration = Duration::from_secs(15 * 60);
+/// The default address of the kubelet's `/healthz` endpoint.
+const KUBELET_URL: &str = "http://127.0.0.1:10248";
+/// Timeout of the kubelet's health check.
 const KUBELET_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes at the end of a log in which an error is looked for. etcd prints its usage after some.
+/// How much of a log's tail is searched. etcd prints its long usage text after some errors.
 const LOG_TAIL_BYTES: u64 = 256 << 10;
-/// Characters of an error that go into a condition.
+/// Maximum length, in characters, of a logged error that is copied into a condition.
 const ERROR_CHARS_MAX: usize = 500;
-/// Parts of the lines in which etcd and the programs of Kubernetes report why they end.
-const ERROR_MARKS: [&str; 8] = [
+/// Substrings of the log lines in which etcd and the Kubernetes components report why they exit.
+const ERROR_PATTERNS: [&str; 8] = [
     r#""level":"fatal""#,
     r#""level":"panic""#,
     r#""level":"error""#,
@@ -39,31 +39,36 @@ const ERROR_MARKS: [&str; 8] = [
     "Error: ",
 ];
 
-/// The processes of one container.
+/// The pidfds of the processes in one container.
+// RENAME Processes=ContainerProcesses
 pub(crate) struct Processes(Vec<OwnedFd>);
 
 impl Processes {
-    /// Finds the processes that run `command`. Returns `None` if there are none that take a signal,
-    /// or if no kubelet answers that would start the container again.
+    /// Finds the processes that run `command`. Returns `None` if none of them can be signaled, or
+    /// if the kubelet, which has to restart the container, does not respond.
+    // RENAME restartable=find_restartable
     pub(crate) async fn restartable(command: &[String]) -> Option<Processes> {
         let options = Options::default();
-        let asked = tokio::time::timeout(KUBELET_TIMEOUT, http_get(KUBELET, &options, "/healthz"));
-        asked.await.ok()?.ok()?;
+        let health_check =
+            tokio::time::timeout(KUBELET_TIMEOUT, http_get(KUBELET_URL, &options, "/healthz"));
+        health_check.await.ok()?.ok()?;
         Processes::find(command)
     }
 
     fn find(command: &[String]) -> Option<Processes> {
-        let wanted: String = command.iter().flat_map(|word| [word, "\0"]).collect();
-        let open = |entry: fs::DirEntry| {
+        let expected_cmdline: String = command.iter().flat_map(|arg| [arg, "\0"]).collect();
+        let open_if_matching = |entry: fs::DirEntry| {
             let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-            // Opened before the comparison, so that no later owner of the id gets a signal.
-            let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-            let line = fs::read(entry.path().join("cmdline")).ok()?;
-            let is_wanted = !line.is_empty() && line == wanted.as_bytes();
-            (is_wanted && test_kill_process(pid).is_ok()).then_some(process)
+            // Open the pidfd first, so that a process that reuses the PID is never signaled.
+            let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+            let cmdline = fs::read(entry.path().join("cmdline")).ok()?;
+            let is_match = !cmdline.is_empty() && cmdline == expected_cmdline.as_bytes();
+            (is_match && test_kill_process(pid).is_ok()).then_some(pidfd)
         };
-        let found: Vec<OwnedFd> = fs::read_dir("/proc").ok()?.flatten().filter_map(open).collect();
-        (!found.is_empty()).then_some(Processes(found))
+
+        let pidfds: Vec<OwnedFd> =
+            fs::read_dir("/proc").ok()?.flatten().filter_map(open_if_matching).collect();
+        (!pidfds.is_empty()).then_some(Processes(pidfds))
     }
 
     /// Sends SIGTERM now, and SIGKILL after the grace period.
@@ -77,48 +82,57 @@ impl Processes {
 
     fn signal(&self, signal: Signal) {
         for process in &self.0 {
-            // The process may have ended.
+            // The process may have exited already.
             let _ = pidfd_send_signal(process, signal);
         }
     }
 }
 
 /// Returns whether the kubelet might delay the next start of a container by more than ten seconds.
-/// The delay doubles with each restart in a row, up to five minutes. A new pod has none.
+/// The delay doubles with each consecutive restart, up to five minutes. A new pod has no delay.
 pub(crate) fn has_long_backoff(root: &Path, component: Component) -> bool {
-    let logs = logs(root, component, SystemTime::now() - BACKOFF_MEMORY);
-    // A log is named after the number of restarts before its container.
-    let restarts = |log: &Path| log.file_stem()?.to_str()?.parse::<u32>().ok();
-    matches!(&logs[..], [.., earlier, newest]
-        if earlier.parent() == newest.parent() && restarts(newest) > Some(1))
+    let logs = list_logs(root, component, SystemTime::now() - BACKOFF_WINDOW);
+    let [.., previous_log, newest_log] = &logs[..] else { return false };
+
+    // Each log file is named after its container's restart count.
+    let parse_restart_count = |log: &Path| log.file_stem()?.to_str()?.parse::<u32>().ok();
+    let is_same_pod = previous_log.parent() == newest_log.parent();
+    is_same_pod && parse_restart_count(newest_log) > Some(1)
 }
 
 /// Returns the logs of a component's containers that were written after `since`, oldest first.
-fn logs(root: &Path, component: Component, since: SystemTime) -> Vec<PathBuf> {
+fn list_logs(root: &Path, component: Component, since: SystemTime) -> Vec<PathBuf> {
     let name = component.name();
-    let is_own = |pod: &PathBuf| {
+    let is_component_pod = |pod: &PathBuf| {
         let directory = pod.file_name().and_then(|directory| directory.to_str());
         directory.is_some_and(|directory| directory.starts_with(&format!("kube-system_{name}-")))
     };
-    let pods = entries(&root.join("var/log/pods")).filter(is_own);
-    let logs = pods.flat_map(|pod| entries(&pod.join(name)));
-    let dated = logs.filter_map(|log| Some((fs::metadata(&log).ok()?.modified().ok()?, log)));
-    let mut logs: Vec<_> = dated.filter(|(time, _)| *time >= since).collect();
-    logs.sort();
-    logs.into_iter().map(|(_, log)| log).collect()
+    let pod_dirs = list_dir(&root.join("var/log/pods")).filter(is_component_pod);
+
+    let logs = pod_dirs.flat_map(|pod| list_dir(&pod.join(name)));
+    let logs_with_mtime =
+        logs.filter_map(|log| Some((fs::metadata(&log).ok()?.modified().ok()?, log)));
+    let mut recent_logs: Vec<_> = logs_with_mtime.filter(|(time, _)| *time >= since).collect();
+    recent_logs.sort();
+    recent_logs.into_iter().map(|(_, log)| log).collect()
 }
 
 /// Returns the last error that a component has logged after `since`.
 pub(crate) fn last_error(root: &Path, component: Component, since: SystemTime) -> Option<String> {
-    // The newest container may have only just started. Older ones may be of the former revision.
-    logs(root, component, since).iter().rev().take(2).find_map(|log| error_in(&tail(log)?))
+    // Search two logs: the newest container may have only just started, while much older ones
+    // may belong to the previous revision.
+    list_logs(root, component, since)
+        .iter()
+        .rev()
+        .take(2)
+        .find_map(|log| find_last_error(&read_tail(log)?))
 }
 
-fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn list_dir(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn tail(log: &Path) -> Option<String> {
+fn read_tail(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let mut bytes = Vec::new();
     let len = file.metadata().ok()?.len();
@@ -127,10 +141,10 @@ fn tail(log: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the last error of a log. The runtime puts a time, a stream and a tag before each line.
-fn error_in(log: &str) -> Option<String> {
+/// Returns the last error in a container log, whose lines start with a time, a stream and a tag.
+fn find_last_error(log: &str) -> Option<String> {
     let mut lines = log.lines().rev().filter_map(|line| line.splitn(4, ' ').nth(3));
-    let line = lines.find(|line| ERROR_MARKS.iter().any(|mark| line.contains(mark)))?;
+    let line = lines.find(|line| ERROR_PATTERNS.iter().any(|pattern| line.contains(pattern)))?;
     let fields: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
     let text = match (fields["msg"].as_str(), fields["error"].as_str()) {
         (Some(message), Some(error)) => format!("{message}: {error}"),
@@ -147,46 +161,58 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_process_with_the_whole_command_is_stopped() {
+    async fn stop_signals_only_process_with_exact_command_line() {
         let seconds = format!("1000.{}", std::process::id());
         let command = ["sleep".to_owned(), seconds.clone()];
-        let mut wanted = Command::new("sleep").arg(&seconds).spawn().unwrap();
-        let mut other = Command::new("sleep").args([&seconds, "1"]).spawn().unwrap();
+        let mut target_child = Command::new("sleep").arg(&seconds).spawn().unwrap();
+        let mut other_child = Command::new("sleep").args([&seconds, "1"]).spawn().unwrap();
         assert!(Processes::find(&[]).is_none());
-        let found = mainstay_testing::until_some("the process", || Processes::find(&command));
-        found.stop();
-        other.kill().unwrap();
+
+        let processes =
+            mainstay_testing::until_some("the process to start", || Processes::find(&command));
+        processes.stop();
+        other_child.kill().unwrap();
         assert_eq!(
-            [&mut wanted, &mut other].map(|it| it.wait().unwrap().signal()),
+            [&mut target_child, &mut other_child].map(|child| child.wait().unwrap().signal()),
             [15, 9].map(Some)
         );
     }
 
     #[test]
-    fn two_recent_restarts_make_a_long_backoff() {
+    fn has_long_backoff_requires_two_recent_restarts() {
         let root = mainstay_testing::temp_path("backoff");
         let directory = root.join("var/log/pods/kube-system_etcd-a_1/etcd");
         fs::create_dir_all(&directory).unwrap();
-        let with = |restarts: u32, minutes_ago: u64| {
+        let touch_log_and_check = |restarts: u32, minutes_ago: u64| {
             let log = File::create(directory.join(format!("{restarts}.log"))).unwrap();
             log.set_modified(SystemTime::now() - Duration::from_secs(60 * minutes_ago)).unwrap();
             has_long_backoff(&root, Component::Etcd)
         };
-        assert_eq!([with(0, 20), with(1, 5), with(2, 0), with(1, 19)], [false, false, true, false]);
+
+        assert!(!touch_log_and_check(0, 20));
+        assert!(!touch_log_and_check(1, 5));
+        assert!(touch_log_and_check(2, 0));
+        assert!(!touch_log_and_check(1, 19));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn errors_are_found_before_other_output() {
-        let log = |lines: &[&str]| -> String {
+    fn find_last_error_skips_other_container_log_lines() {
+        let format_log = |lines: &[&str]| -> String {
             lines.iter().map(|line| format!("2026-01-01T00:00:00Z stderr F {line}\n")).collect()
         };
-        let flag = "flag provided but not defined: -x";
-        assert_eq!(error_in(&log(&[flag, "Usage:", ""])).as_deref(), Some(flag));
-        let fatal =
+
+        let flag_error = "flag provided but not defined: -x";
+        assert_eq!(
+            find_last_error(&format_log(&[flag_error, "Usage:", ""])).as_deref(),
+            Some(flag_error)
+        );
+
+        let fatal_line =
             r#"{"level":"fatal","msg":"discovery failed","error":"open a.crt: no such file"}"#;
-        let found = error_in(&log(&[r#"{"level":"info"}"#, fatal]));
-        assert_eq!(found.as_deref(), Some("discovery failed: open a.crt: no such file"));
-        assert_eq!(error_in(&log(&["all is well"])), None);
+        let error = find_last_error(&format_log(&[r#"{"level":"info"}"#, fatal_line]));
+        assert_eq!(error.as_deref(), Some("discovery failed: open a.crt: no such file"));
+
+        assert_eq!(find_last_error(&format_log(&["all is well"])), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Look at the cluster: objects, Nodes, reports of other hosts, API servers and members of etcd.
+//! State shared by the operator's roles, and the queries with which they observe the cluster:
+//! custom resources, Nodes, the other hosts' reports, API servers and etcd members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,94 +26,136 @@ use crate::leases::{self, annotation, is_fresh};
 use crate::manifest;
 use crate::metrics::Metrics;
 
-/// Age in seconds from which a report or the Lease of a kubelet counts as missing.
-const LEASE_AGE_MAX: u64 = 40;
-/// Lease of the cluster's only restart.
+/// Age at which a host's report or a kubelet's Lease is treated as missing.
+const LEASE_AGE_SECS_MAX: u64 = 40;
+/// The Lease that serves as the restart lock, which allows one restart at a time in the cluster.
+// RENAME RESTART=RESTART_LEASE
 pub(crate) const RESTART: &str = "mainstay-operator-restart";
-/// Lease by which a restore asks the other hosts to stop. The holder is the recovery host.
+/// The Lease through which a restore asks the other hosts to stop. The restoring host holds it.
+// RENAME RESTORE=RESTORE_LEASE
 pub(crate) const RESTORE: &str = "mainstay-operator-restore";
-/// Annotation of that Lease with the time of the stop, in seconds since 1970.
+/// Annotation on the restore Lease: when to stop, in seconds since the Unix epoch.
+// RENAME STOP_AT=STOP_AT_ANNOTATION
 pub(crate) const STOP_AT: &str = "stop-at";
 
-/// Annotation of a host's Lease with the error of its agent.
+/// Annotation on a host's Lease: the error from the agent's last round.
+// RENAME AGENT_ERROR=AGENT_ERROR_ANNOTATION
 pub(crate) const AGENT_ERROR: &str = "agent-error";
-/// Annotation of a host's Lease with the error of its scheduled backup.
+/// Annotation on a host's Lease: the error from the last scheduled backup.
+// RENAME BACKUP_ERROR=BACKUP_ERROR_ANNOTATION
 pub(crate) const BACKUP_ERROR: &str = "backup-error";
-/// Annotation of a host's Lease with the fault of its archive.
+/// Annotation on a host's Lease: the error from the last archive check.
+// RENAME ARCHIVE_ERROR=ARCHIVE_ERROR_ANNOTATION
 pub(crate) const ARCHIVE_ERROR: &str = "archive-error";
-/// Annotation of a host's Lease with the `hostPath` of etcd's data. Empty without a manifest.
+/// Annotation on a host's Lease: the `hostPath` of etcd's data, or empty if it has no manifest.
+// RENAME DATA_PATH=DATA_PATH_ANNOTATION
 pub(crate) const DATA_PATH: &str = "data-path";
 
-/// Everything that a round needs to know about its own host.
+/// The configuration, clients and state that all roles on this host share across rounds.
+// RENAME Context=OperatorContext
 pub(crate) struct Context {
     pub(crate) flags: Flags,
     pub(crate) files: Files,
+    // RENAME node=node_name
     pub(crate) node: String,
     /// TLS options for the probes of this host's components.
+    // RENAME options=probe_options
     pub(crate) options: Options,
     pub(crate) metrics: Metrics,
     pub(crate) etcd: Etcd,
+    /// API clients by URL.
     servers: Mutex<BTreeMap<String, Server>>,
-    /// URLs of API servers of other hosts.
+    /// URLs of the API servers on the control plane Nodes, as last observed.
+    // RENAME others=known_server_urls
     others: Mutex<BTreeSet<String>>,
-    /// API server that answered last.
+    /// The API server in use. It is cleared when a round fails.
+    // RENAME current=current_server
     current: Mutex<Option<Server>>,
-    /// Whether the cluster is known not to be OpenShift.
-    is_accepted: AtomicBool,
-    /// Whether the last look has found no rollout under way.
+    /// Whether the cluster is known to be supported: it is not OpenShift, and etcd runs locally.
+    is_supported: AtomicBool,
+    /// Whether the last observation found no rollout in progress.
     pub(crate) is_idle: AtomicBool,
-    /// Errors of the last round of the agent and of the backups, by the name of their annotation.
+    /// The error message from each role's last round, keyed by the annotation that reports it.
     pub(crate) errors: Mutex<BTreeMap<&'static str, String>>,
-    /// Time and reason of the last step of encryption that had to wait.
-    pub(crate) encryption_wait: Mutex<Option<(Instant, String)>>,
-    /// Time of the last verification of the archive on this host, and why it has failed.
-    pub(crate) last_verification: Mutex<Option<(Instant, Option<String>)>>,
+    /// Set if the last encryption step could not proceed.
+    pub(crate) encryption_wait: Mutex<Option<EncryptionWait>>,
+    pub(crate) last_verification: Mutex<Option<ArchiveVerification>>,
 }
 
-/// State of the cluster in one round.
+/// An encryption step that could not proceed.
+#[derive(Clone)]
+pub(crate) struct EncryptionWait {
+    pub(crate) failed_at: Instant,
+    pub(crate) reason: String,
+}
+
+/// The result of verifying the archive on this host.
+#[derive(Clone)]
+pub(crate) struct ArchiveVerification {
+    pub(crate) finished_at: Instant,
+    /// The error message, or `None` if the verification succeeded.
+    pub(crate) failure: Option<String>,
+}
+
+/// The result of probing all etcd members.
+struct EtcdHealth {
+    members: Vec<Member>,
+    /// Client URLs by member ID.
+    client_urls: BTreeMap<u64, String>,
+    has_alarm: bool,
+}
+
+/// The state of the cluster as observed in one reconciliation round.
+// RENAME Round=RoundState
 pub(crate) struct Round {
     pub(crate) server: Server,
     pub(crate) view: View,
-    /// Objects by kind.
+    /// The operator's custom resources, by kind name.
     pub(crate) objects: BTreeMap<&'static str, Operand>,
     pub(crate) api_server: Option<ApiServer>,
-    /// Leases of the operator by name.
+    /// The operator's Leases, by name.
     pub(crate) leases: BTreeMap<String, Lease>,
-    /// Addresses of control plane Nodes.
+    /// Addresses of the control plane Nodes, by Node name.
     pub(crate) addresses: BTreeMap<String, String>,
-    /// Client URL of each member that has one.
+    /// Client URLs by member ID. Members that have never started have none.
+    // RENAME clients=client_urls
     pub(crate) clients: BTreeMap<u64, String>,
     pub(crate) encryption: Encryption,
 }
 
 /// Returns the time in seconds since the Unix epoch.
+// RENAME now=unix_time_secs
 pub(crate) fn now() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.unwrap_or(Duration::ZERO).as_secs()
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since_epoch.unwrap_or(Duration::ZERO).as_secs()
 }
 
 impl Context {
+    /// Creates the context without contacting the cluster.
+    ///
     /// # Errors
-    /// The name of this host's Node is not known.
+    /// Returns `NoNodeName` if neither `--node-name` nor the etcd manifest names this host's Node.
     pub(crate) fn new(flags: Flags) -> Result<Context> {
         let files = Files::new(&flags.root);
-        let node = flags.node_name.clone().or_else(|| node_name(&files));
-        let node = node.ok_or(Error::NoNodeName)?;
-        let identity = |name: &str| {
-            let file = |end| files.kubernetes(&format!("pki/{name}.{end}"));
-            Some((file("crt"), file("key")))
+        let node =
+            flags.node_name.clone().or_else(|| read_node_name(&files)).ok_or(Error::NoNodeName)?;
+
+        let cert_and_key_paths = |name: &str| {
+            let pki_path = |extension| files.kubernetes(&format!("pki/{name}.{extension}"));
+            Some((pki_path("crt"), pki_path("key")))
         };
         let options = Options {
             skip_verify: true,
             receive_bytes_max: 16 << 20,
-            identity: identity("apiserver-kubelet-client"),
+            identity: cert_and_key_paths("apiserver-kubelet-client"),
             ..Options::default()
         };
         let etcd = Etcd::new(Options {
             ca_file: Some(files.kubernetes("pki/etcd/ca.crt")),
-            identity: identity("apiserver-etcd-client"),
+            identity: cert_and_key_paths("apiserver-etcd-client"),
             ..Options::default()
         });
+
         Ok(Context {
             flags,
             files,
@@ -123,7 +166,7 @@ impl Context {
             servers: Mutex::default(),
             others: Mutex::default(),
             current: Mutex::default(),
-            is_accepted: AtomicBool::new(false),
+            is_supported: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
             errors: Mutex::default(),
             encryption_wait: Mutex::default(),
@@ -131,21 +174,23 @@ impl Context {
         })
     }
 
+    /// Returns the cached client for the API server at `url`, creating it if necessary.
     pub(crate) fn server(&self, url: &str) -> Server {
         let mut servers = self.servers.lock();
-        let new = || Server::new(url, &self.files.kubernetes("pki"));
-        servers.entry(url.to_owned()).or_insert_with(new).clone()
+        let create_client = || Server::new(url, &self.files.kubernetes("pki"));
+        servers.entry(url.to_owned()).or_insert_with(create_client).clone()
     }
 
-    /// Returns the API server at `address`.
+    /// Returns the client for the API server at the IP address `address`.
     pub(crate) fn server_at(&self, address: &str) -> Server {
         self.server(&self.url(address))
     }
 
     /// Returns the URL of the API server at `address`. All hosts use the same port.
+    // RENAME url=server_url
     fn url(&self, address: &str) -> String {
-        let text = self.files.newest_manifest(Component::ApiServer).ok().flatten();
-        let port = text.as_deref().and_then(|text| manifest::flag(text, "secure-port"));
+        let manifest = self.files.newest_manifest(Component::ApiServer).ok().flatten();
+        let port = manifest.as_deref().and_then(|manifest| manifest::flag(manifest, "secure-port"));
         let port = port.unwrap_or("6443");
         if address.contains(':') {
             format!("https://[{address}]:{port}")
@@ -154,27 +199,30 @@ impl Context {
         }
     }
 
-    /// Returns the API server of this host.
+    /// Returns the client for this host's API server.
+    // RENAME own_server=local_server
     pub(crate) fn own_server(&self) -> Server {
         self.server_at(self.own_address().as_deref().unwrap_or("127.0.0.1"))
     }
 
     /// Returns the address that the API server of this host advertises.
+    // RENAME own_address=local_address
     pub(crate) fn own_address(&self) -> Option<String> {
-        let text = self.files.newest_manifest(Component::ApiServer).ok()??;
-        manifest::flag(&text, "advertise-address").map(str::to_owned)
+        let manifest = self.files.newest_manifest(Component::ApiServer).ok()??;
+        manifest::flag(&manifest, "advertise-address").map(str::to_owned)
     }
 
-    /// Returns the API server that answered last, or else the first one that is ready: this host's,
-    /// or any other one. After a restore only one host has one.
+    /// Returns the API server in use, or selects the first ready one, starting with this host's.
+    /// Others must be tried because only one host runs an API server after a restore.
     pub(crate) async fn ready_server(&self) -> Option<Server> {
-        let current = self.current.lock().clone();
-        if current.is_some() {
-            return current;
+        let current_server = self.current.lock().clone();
+        if current_server.is_some() {
+            return current_server;
         }
-        let found = self.find_server().await;
-        self.current.lock().clone_from(&found);
-        found
+
+        let server = self.find_server().await;
+        self.current.lock().clone_from(&server);
+        server
     }
 
     /// Makes the next round choose an API server again.
@@ -183,22 +231,28 @@ impl Context {
     }
 
     async fn find_server(&self) -> Option<Server> {
-        let own = self.own_server();
-        if own.is_ready().await {
-            return Some(own);
+        let local_server = self.own_server();
+        if local_server.is_ready().await {
+            return Some(local_server);
         }
+
+        // Collect candidates from the last observation, etcd's peers and the kubeconfig files.
         let mut urls = self.others.lock().clone();
-        if let Ok(Some(etcd)) = self.files.newest_manifest(Component::Etcd) {
-            let cluster = manifest::flag(&etcd, "initial-cluster").unwrap_or_default();
-            let peers = cluster.split(',').filter_map(|member| member.split_once('='));
+        if let Ok(Some(etcd_manifest)) = self.files.newest_manifest(Component::Etcd) {
+            let initial_cluster =
+                manifest::flag(&etcd_manifest, "initial-cluster").unwrap_or_default();
+            let peers = initial_cluster.split(',').filter_map(|member| member.split_once('='));
             urls.extend(peers.filter_map(|(_, url)| Some(self.url(&address_of(url)?))));
         }
         for file in ["admin.conf", "kubelet.conf"] {
-            let text = std::fs::read_to_string(self.files.kubernetes(file)).unwrap_or_default();
-            let server = text.lines().find_map(|line| line.trim().strip_prefix("server: "));
-            urls.extend(server.map(str::to_owned));
+            let kubeconfig =
+                std::fs::read_to_string(self.files.kubernetes(file)).unwrap_or_default();
+            let server_url =
+                kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server: "));
+            urls.extend(server_url.map(str::to_owned));
         }
-        for url in urls.iter().filter(|url| **url != own.url) {
+
+        for url in urls.iter().filter(|url| **url != local_server.url) {
             let server = self.server(url);
             if server.is_ready().await {
                 return Some(server);
@@ -207,113 +261,140 @@ impl Context {
         None
     }
 
-    /// Reads the objects, the Nodes and the reports.
+    /// Reads the custom resources, the Nodes and the hosts' reports from `server`.
     ///
     /// # Errors
-    /// The API server does not answer a call.
+    /// Fails if an API request fails or `status.encryption` is malformed.
+    // RENAME look=observe_cluster
     pub(crate) async fn look(&self, server: Server) -> Result<Round> {
         let mut view = View { now: now(), ..View::default() };
-        let control_plane = &ListParams::default().labels("node-role.kubernetes.io/control-plane");
-        let operands = KINDS.iter().map(|kind| {
+        let node_selector = &ListParams::default().labels("node-role.kubernetes.io/control-plane");
+        let operand_requests = KINDS.iter().map(|kind| {
             server.call(move |client| async move { kind.api(client).get_opt(CLUSTER).await })
         });
         let (operands, api_server, leases, nodes) = tokio::try_join!(
-            try_join_all(operands),
+            try_join_all(operand_requests),
             server.call(|client| async { Api::<ApiServer>::all(client).get_opt(CLUSTER).await }),
             leases::read_all(&server),
-            server.call(|client| async { Api::<Node>::all(client).list(control_plane).await }),
+            server.call(|client| async { Api::<Node>::all(client).list(node_selector).await }),
         )?;
-        let objects = KINDS.iter().zip(operands);
-        let objects: BTreeMap<&str, Operand> =
-            objects.filter_map(|(kind, object)| Some((kind.name, object?))).collect();
-        let encryption = objects.get(KUBE_API_SERVER.name);
-        let encryption = Encryption::read(encryption.and_then(|it| it.status.encryption.as_ref()))?;
+
+        let objects: BTreeMap<&str, Operand> = KINDS
+            .iter()
+            .zip(operands)
+            .filter_map(|(kind, object)| Some((kind.name, object?)))
+            .collect();
+        let encryption_status =
+            objects.get(KUBE_API_SERVER.name).and_then(|object| object.status.encryption.as_ref());
+        let encryption = Encryption::read(encryption_status)?;
         let has_keys = !encryption.keyring.file.is_empty();
         for kind in &KINDS {
             if let (Some(component), Some(object)) = (kind.component, objects.get(kind.name)) {
-                let has_keys = has_keys && component == Component::ApiServer;
-                view.rollouts.insert(component, object.rollout(has_keys));
+                let needs_keys = has_keys && component == Component::ApiServer;
+                view.rollouts.insert(component, object.rollout(needs_keys));
             }
         }
         view.restart = leases.get(RESTART).map(restart).unwrap_or_default();
+
         let mut addresses = BTreeMap::new();
         for node in &nodes {
-            let report = leases.get(&leases::of_host(&node.name_any()));
-            view.hosts.insert(node.name_any(), host(node, report));
-            // On a host with several networks the kubelet may name another address than kubeadm.
-            let advertised = report.and_then(|lease| annotation(lease, "address"));
-            let advertised = advertised.filter(|address| !address.is_empty()).map(str::to_owned);
-            if let Some(address) = advertised.or_else(|| internal_address(node)) {
+            let report_lease = leases.get(&leases::of_host(&node.name_any()));
+            view.hosts.insert(node.name_any(), host(node, report_lease));
+            // On a multi-homed host, the kubelet may report a different address than kubeadm uses.
+            let advertised_address = report_lease
+                .and_then(|lease| annotation(lease, "address"))
+                .filter(|address| !address.is_empty())
+                .map(str::to_owned);
+            if let Some(address) = advertised_address.or_else(|| internal_address(node)) {
                 addresses.insert(node.name_any(), address);
             }
             if node.annotations().contains_key("cluster.x-k8s.io/machine") {
                 view.refusal = Some("the nodes belong to Cluster API".to_owned());
             }
         }
+
         let urls = addresses.values().map(|address| self.url(address)).collect();
         *self.others.lock() = urls;
-        if let Some(why) = self.refusal(&server).await? {
-            view.refusal = Some(why);
+        if let Some(reason) = self.refusal(&server).await? {
+            view.refusal = Some(reason);
         }
+
         let is_idle = view.rollouts.len() == Component::ALL.len()
             && view.rollouts.values().all(|rollout| {
                 rollout.wanted == rollout.status.observed && !progress(&rollout.status).0
             });
         self.is_idle.store(is_idle, Ordering::Relaxed);
+
         let clients = BTreeMap::new();
         Ok(Round { server, view, objects, api_server, leases, addresses, clients, encryption })
     }
 
-    /// Returns why the operator must not act on this cluster.
+    /// Returns why the operator must not manage this cluster, or `None` if it is supported.
+    // RENAME refusal=unsupported_reason
     pub(crate) async fn refusal(&self, server: &Server) -> Result<Option<String>> {
-        if self.is_accepted.load(Ordering::Relaxed) {
+        if self.is_supported.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let openshift = server.call(|client| async {
+
+        let openshift_crd = server.call(|client| async {
             let definitions = Api::<CustomResourceDefinition>::all(client);
             definitions.get_metadata_opt("clusterversions.config.openshift.io").await
         });
-        if openshift.await?.is_some() {
+        if openshift_crd.await?.is_some() {
             return Ok(Some("this is OpenShift, which has its own operators".to_owned()));
         }
-        let text = self.files.newest_manifest(Component::ApiServer)?;
-        let Some(text) = text else {
+
+        let Some(api_server_manifest) = self.files.newest_manifest(Component::ApiServer)? else {
             return Ok(Some("this host has no kube-apiserver.yaml from kubeadm".to_owned()));
         };
-        let servers = manifest::flag(&text, "etcd-servers").unwrap_or("127.0.0.1");
-        let is_local = ["127.0.0.1", "localhost", "[::1]"].iter().any(|own| servers.contains(own));
-        let etcd = self.files.newest_manifest(Component::Etcd)?;
-        let is_local = is_local && etcd.is_some();
-        self.is_accepted.store(is_local, Ordering::Relaxed);
-        Ok((!is_local).then(|| format!("etcd is external ({servers})")))
+        let etcd_servers =
+            manifest::flag(&api_server_manifest, "etcd-servers").unwrap_or("127.0.0.1");
+        let uses_loopback = ["127.0.0.1", "localhost", "[::1]"]
+            .iter()
+            .any(|loopback| etcd_servers.contains(loopback));
+        let etcd_manifest = self.files.newest_manifest(Component::Etcd)?;
+        let is_local = uses_loopback && etcd_manifest.is_some();
+        self.is_supported.store(is_local, Ordering::Relaxed);
+        Ok((!is_local).then(|| format!("etcd is external ({etcd_servers})")))
     }
 
-    /// Asks every API server, kubelet and member. Only a look of this kind allows a restart.
+    /// Adds the health of every API server, kubelet and member to `round`. A restart is never
+    /// allowed without this information.
+    // RENAME look_around=probe_health
     pub(crate) async fn look_around(&self, round: &mut Round) {
-        // The whole list has a Lease for each worker.
-        let kubelets = round.view.hosts.keys().map(|node| {
+        // Fetch the Leases individually, because a list would include one for every worker Node.
+        let lease_requests = round.view.hosts.keys().map(|node| {
             round.server.call(move |client| async move {
                 Api::<Lease>::namespaced(client, "kube-node-lease").get_opt(node).await
             })
         });
-        let (kubelets, ready, members) = tokio::join!(
-            try_join_all(kubelets),
-            self.ready_hosts(&round.addresses),
-            self.members(&round.addresses),
+        let (kubelet_leases, api_ready_nodes, etcd_health) = tokio::join!(
+            try_join_all(lease_requests),
+            self.probe_api_servers(&round.addresses),
+            self.probe_members(&round.addresses),
         );
-        let kubelets = kubelets.unwrap_or_default();
-        let alive = kubelets.iter().flatten().filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
-        let alive: BTreeSet<String> = alive.map(|lease| lease.name_any()).collect();
+
+        let kubelet_leases = kubelet_leases.unwrap_or_default();
+        let live_nodes: BTreeSet<String> = kubelet_leases
+            .iter()
+            .flatten()
+            .filter(|lease| is_fresh(lease, LEASE_AGE_SECS_MAX))
+            .map(|lease| lease.name_any())
+            .collect();
         for (node, host) in &mut round.view.hosts {
-            host.ready &= alive.contains(node);
-            host.api_ready = ready.contains(node);
+            host.ready &= live_nodes.contains(node);
+            host.api_ready = api_ready_nodes.contains(node);
         }
-        if let Ok((members, clients, alarm)) = members {
-            (round.view.members, round.clients, round.view.alarm) = (Some(members), clients, alarm);
+
+        if let Ok(health) = etcd_health {
+            round.view.members = Some(health.members);
+            round.clients = health.client_urls;
+            round.view.alarm = health.has_alarm;
         }
     }
 
-    /// Returns the object with the settings of etcd, or `None` if it does not exist.
+    /// Returns the `Etcd` custom resource, or `None` if it does not exist.
+    // RENAME etcd_object=fetch_etcd_object
     pub(crate) async fn etcd_object(&self, server: &Server) -> Result<Option<Operand>> {
         match server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await {
             Ok(etcd) => Ok(Some(etcd)),
@@ -323,76 +404,80 @@ impl Context {
     }
 
     /// Returns the Nodes whose API servers are ready.
-    async fn ready_hosts(&self, addresses: &BTreeMap<String, String>) -> BTreeSet<String> {
-        let asked = addresses.iter().map(|(node, address)| async move {
+    async fn probe_api_servers(&self, addresses: &BTreeMap<String, String>) -> BTreeSet<String> {
+        let probes = addresses.iter().map(|(node, address)| async move {
             self.server_at(address).is_ready().await.then(|| node.clone())
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// Returns the endpoint of a member that knows the member list, with the list.
+    /// Fetches the member list, trying the local member first. Also returns the endpoint used.
+    // RENAME member_list=fetch_member_list
     pub(crate) async fn member_list(
         &self,
         addresses: &BTreeMap<String, String>,
     ) -> Result<(String, Vec<mainstay_proto::etcdserverpb::Member>)> {
-        let mut others = addresses.values().map(|address| client_url(address));
+        let mut fallback_endpoints = addresses.values().map(|address| client_url(address));
         let mut endpoint = OWN.to_owned();
         loop {
             match self.etcd.members(&endpoint).await {
                 Ok(members) => return Ok((endpoint, members)),
-                Err(why) => endpoint = others.next().ok_or(Error::NoMemberList(endpoint, why))?,
+                Err(error) => {
+                    endpoint =
+                        fallback_endpoints.next().ok_or(Error::NoMemberList(endpoint, error))?
+                }
             }
         }
     }
 
-    /// Returns the members, their client URLs, and whether one has raised an alarm.
-    async fn members(
-        &self,
-        addresses: &BTreeMap<String, String>,
-    ) -> Result<(Vec<Member>, BTreeMap<u64, String>, bool)> {
-        let (endpoint, listed) = self.member_list(addresses).await?;
-        let mut clients = BTreeMap::new();
-        let alarm = self.etcd.has_alarm(&endpoint).await?;
-        let leader = self.etcd.status(&endpoint).await?.leader;
-        let mut asked = Vec::new();
-        for member in listed {
-            let address = member.peer_ur_ls.first().and_then(|url| address_of(url));
-            let is_host = |(node, known): &(&String, &String)| {
-                Some(*known) == address.as_ref() || **node == member.name
+    /// Lists the members and checks their health concurrently.
+    async fn probe_members(&self, addresses: &BTreeMap<String, String>) -> Result<EtcdHealth> {
+        let (endpoint, member_list) = self.member_list(addresses).await?;
+        let mut client_urls = BTreeMap::new();
+        let has_alarm = self.etcd.has_alarm(&endpoint).await?;
+        let leader_id = self.etcd.status(&endpoint).await?.leader;
+
+        let mut probes = Vec::new();
+        for member in member_list {
+            let peer_address = member.peer_ur_ls.first().and_then(|url| address_of(url));
+            let is_member_host = |(node, node_address): &(&String, &String)| {
+                Some(*node_address) == peer_address.as_ref() || **node == member.name
             };
-            let host = addresses.iter().find(is_host).map(|(node, _)| node.clone());
-            let client = member.client_ur_ls.first().cloned();
-            if let Some(client) = &client {
-                clients.insert(member.id, client.clone());
+            let host = addresses.iter().find(is_member_host).map(|(node, _)| node.clone());
+            let client_url = member.client_ur_ls.first().cloned();
+            if let Some(client_url) = &client_url {
+                client_urls.insert(member.id, client_url.clone());
             }
+
             let etcd = &self.etcd;
-            asked.push(async move {
-                let healthy = match &client {
+            probes.push(async move {
+                let is_healthy = match &client_url {
                     // A learner refuses linearizable reads.
-                    Some(client) if member.is_learner => etcd.status(client).await.is_ok(),
-                    Some(client) => etcd.is_healthy(client).await,
+                    Some(client_url) if member.is_learner => etcd.status(client_url).await.is_ok(),
+                    Some(client_url) => etcd.is_healthy(client_url).await,
                     None => false,
                 };
                 Member {
                     id: member.id,
                     host,
                     learner: member.is_learner,
-                    started: client.is_some(),
-                    healthy,
-                    leader: member.id == leader,
+                    started: client_url.is_some(),
+                    healthy: is_healthy,
+                    leader: member.id == leader_id,
                 }
             });
         }
-        let mut members = join_all(asked).await;
+
+        let mut members = join_all(probes).await;
         members.sort_by_key(|member| member.id);
-        Ok((members, clients, alarm))
+        Ok(EtcdHealth { members, client_urls, has_alarm })
     }
 }
 
-/// Returns the name of this host's Node, which kubeadm also gives to its member.
-fn node_name(files: &Files) -> Option<String> {
-    let text = files.newest_manifest(Component::Etcd).ok().flatten()?;
-    manifest::flag(&text, "name").map(str::to_owned)
+/// Reads this host's Node name from the etcd manifest: kubeadm names each member after its Node.
+fn read_node_name(files: &Files) -> Option<String> {
+    let manifest = files.newest_manifest(Component::Etcd).ok().flatten()?;
+    manifest::flag(&manifest, "name").map(str::to_owned)
 }
 
 /// Returns the client URL of a kubeadm member.
@@ -404,10 +489,11 @@ fn client_url(address: &str) -> String {
     }
 }
 
-/// Returns the address in a URL, without brackets and port.
+/// Returns the host part of a URL, without the port or IPv6 brackets.
+// RENAME address_of=parse_url_host
 pub(crate) fn address_of(url: &str) -> Option<String> {
-    let (_, rest) = url.split_once("://")?;
-    let (address, _) = rest.trim_end_matches('/').rsplit_once(':')?;
+    let (_, authority) = url.split_once("://")?;
+    let (address, _) = authority.trim_end_matches('/').rsplit_once(':')?;
     Some(address.trim_start_matches('[').trim_end_matches(']').to_owned())
 }
 
@@ -416,10 +502,12 @@ fn internal_address(node: &Node) -> Option<String> {
     Some(addresses.find(|address| address.type_ == "InternalIP")?.address.clone())
 }
 
+/// Combines a Node's status with the report in its host's Lease, if that Lease is fresh.
+// RENAME host=host_from_node
 fn host(node: &Node, lease: Option<&Lease>) -> Host {
     let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
-    let report = lease.filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
-    let report = report.and_then(|lease| annotation(lease, "report"));
+    let fresh_lease = lease.filter(|lease| is_fresh(lease, LEASE_AGE_SECS_MAX));
+    let report = fresh_lease.and_then(|lease| annotation(lease, "report"));
     Host {
         ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
         cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false),
@@ -428,18 +516,21 @@ fn host(node: &Node, lease: Option<&Lease>) -> Host {
     }
 }
 
-/// Reads the lock from its Lease: `NODE/COMPONENT/REVISION`.
+/// Parses the restart lock from its Lease, whose holder has the form `NODE/COMPONENT/REVISION`.
+// RENAME restart=parse_restart_lock
 fn restart(lease: &Lease) -> Restart {
-    let holder = leases::holder(lease).and_then(|text| {
-        let mut parts = text.split('/');
+    let holder = leases::holder(lease).and_then(|value| {
+        let mut parts = value.split('/');
         let host = parts.next()?;
-        let component = parts.next()?;
+        let component_name = parts.next()?;
         let revision = parts.next()?;
-        let component = Component::ALL.into_iter().find(|known| known.name() == component)?;
+        let component =
+            Component::ALL.into_iter().find(|component| component.name() == component_name)?;
         Some(Holder { host: host.to_owned(), component, revision: revision.parse().ok()? })
     });
-    let ended = annotation(lease, "ended").and_then(|text| text.parse().ok()).unwrap_or(0);
-    Restart { holder, ended }
+    let last_restart_end =
+        annotation(lease, "ended").and_then(|value| value.parse().ok()).unwrap_or(0);
+    Restart { holder, ended: last_restart_end }
 }
 
 #[cfg(test)]
@@ -448,7 +539,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns host `a` without files, and a round without objects or members.
+    /// Returns a context for Node `a`, which has no files, and a round with no objects or members.
+    // RENAME offline=offline_fixture
     pub(crate) fn offline(name: &str) -> (Context, Round) {
         let mut flags = Flags::parse_from(["operator", "--node-name=a"]);
         flags.root = mainstay_testing::temp_path(name);
@@ -466,23 +558,25 @@ pub(crate) mod tests {
         (context, round)
     }
 
-    /// Gives a host revision 2 of etcd as its target.
+    /// Sets the target etcd revision of `host` to 2.
+    // RENAME with_target=set_etcd_target
     pub(crate) fn with_target(round: &mut Round, host: &str) {
         let rollout = round.view.rollouts.entry(Component::Etcd).or_default();
         rollout.status.nodes.entry(host.to_owned()).or_default().target = Some(2);
     }
 
     #[test]
-    fn addresses_of_urls_have_no_brackets() {
+    fn parse_url_host_strips_port_and_ipv6_brackets() {
         assert_eq!(address_of("https://10.0.0.1:2380").as_deref(), Some("10.0.0.1"));
         assert_eq!(address_of("https://[fd00::1]:2380/").as_deref(), Some("fd00::1"));
         assert_eq!(address_of("nonsense"), None);
     }
 
     #[test]
-    fn a_lock_names_host_component_and_revision() {
+    fn parse_restart_lock_returns_host_component_and_revision() {
         let mut lease = leases::new(RESTART);
         assert_eq!(restart(&lease), Restart::default());
+
         leases::annotate(&mut lease, "ended", "12".to_owned());
         leases::renew(&mut lease, Some("node-1/kube-apiserver/7".to_owned()));
         let lock = restart(&lease);

@@ -1,4 +1,5 @@
-//! Controller: the operator that holds the Lease changes objects, members and keys, never a file.
+//! The controller, which is active only in the operator that holds the leader Lease. It changes
+//! Kubernetes objects, etcd's membership and the encryption keys, but never a file.
 
 use std::time::{Duration, Instant};
 
@@ -15,232 +16,266 @@ use tracing::info;
 
 use crate::agent::lock;
 use crate::api::{Server, allow_conflict, as_owner};
-use crate::context::{AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, now};
+use crate::context::{
+    AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context, DATA_PATH, EncryptionWait, Round, now,
+};
 use crate::error::{EncryptionObstacle, Error, Result};
-use crate::kinds::{self, ApiServer, CLUSTER, KINDS, KUBE_API_SERVER, Kind, NAMESPACE, Operand};
+use crate::kinds::{
+    self, ApiServer, CLUSTER, ConditionState, KINDS, KUBE_API_SERVER, Kind, NAMESPACE, Operand,
+};
 use crate::leases::{self, annotation, is_fresh};
 use crate::{crash, kubeadm, manifest, rewrite};
 
-/// Lease of the controller.
-const LEADER: &str = "mainstay-operator";
-/// Seconds after which another operator takes over.
-const LEADER_AGE_MAX: u64 = 30;
-/// Seconds after which the controller renews its Lease.
-const RENEWAL: u64 = 5;
-/// Time between two attempts of a step of encryption, which reads long metrics or all Secrets.
-const ENCRYPTION_RETRY: Duration = Duration::from_secs(10);
+/// The Lease whose holder is the controller.
+const LEADER_LEASE: &str = "mainstay-operator";
+/// Time without a renewal after which another operator takes over.
+const LEADER_TIMEOUT_SECS: u64 = 30;
+/// Interval at which the controller renews its Lease.
+const RENEW_INTERVAL_SECS: u64 = 5;
+/// Delay before retrying an encryption step, which may read large metrics or all Secrets.
+const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Looks at the cluster once, and changes what has to be changed.
+/// Runs one controller round if this operator holds or can acquire the leader Lease.
 ///
 /// # Errors
-/// An object or a member cannot be changed. The next round tries again.
+/// Fails if an object or member cannot be changed, or the Lease is lost. The next round retries.
+// RENAME round=reconcile
 pub(crate) async fn round(context: &Context) -> Result<()> {
     let Some(server) = context.ready_server().await else { return Ok(()) };
-    // Only the controller looks at everything.
-    if context.refusal(&server).await?.is_none() && !leads(context, &server).await? {
+    // Only the leader continues, unless the cluster is unsupported, which every operator reports.
+    if context.refusal(&server).await?.is_none()
+        && !acquire_or_renew_leadership(context, &server).await?
+    {
         return Ok(());
     }
-    // Rewriting and defragmentation outlast the Lease, and two controllers would both do them.
-    let renew = async {
+
+    // Re-encryption and defragmentation can outlast the Lease. Keep renewing it, so that a second
+    // controller does not start the same work.
+    let renewal_loop = async {
         loop {
-            tokio::time::sleep(Duration::from_secs(RENEWAL)).await;
-            // An error is expected while defragmentation blocks the member behind this server.
-            if matches!(leads(context, &server).await, Ok(false)) {
+            tokio::time::sleep(Duration::from_secs(RENEW_INTERVAL_SECS)).await;
+            // Ignore errors: they are expected while this API server's member is being
+            // defragmented.
+            if matches!(acquire_or_renew_leadership(context, &server).await, Ok(false)) {
                 break;
             }
         }
     };
     tokio::select! {
-        result = control(context, server.clone()) => result,
-        () = renew => Err(Error::Deposed),
+        result = reconcile_as_leader(context, server.clone()) => result,
+        () = renewal_loop => Err(Error::Deposed),
     }
 }
 
-async fn control(context: &Context, server: Server) -> Result<()> {
+async fn reconcile_as_leader(context: &Context, server: Server) -> Result<()> {
     let mut round = context.look(server).await?;
-    if let Some(why) = round.view.refusal.clone() {
-        return refuse(&round, &why).await;
+    if let Some(reason) = round.view.refusal.clone() {
+        return report_unsupported_cluster(&round, &reason).await;
     }
     if round.objects.len() < KINDS.len() || round.api_server.is_none() {
-        return create_kinds(&round).await;
+        return create_crds_and_objects(&round).await;
     }
+
     context.look_around(&mut round).await;
     if abandoned_restart(&round.view) {
         lock(&round, None, true).await?;
     }
-    let next = encrypt_or_wait(context, &round).await;
+
+    let encryption_progress = advance_encryption_with_backoff(context, &round).await;
     for kind in &KINDS {
-        update(context, &round, kind, &next).await?;
+        update_status(context, &round, kind, &encryption_progress).await?;
     }
-    change_members(context, &round).await?;
+
+    reconcile_membership(context, &round).await?;
     delete_stale_pods(&round).await
 }
 
-/// Deletes the mirror pods that call a host ready which has no member. After a restore the kubelets
-/// of such hosts reach no API server, and the runbook waits until only one pod is listed.
+/// Deletes etcd mirror pods that appear ready although their host has no member. After a restore,
+/// those hosts' kubelets cannot reach an API server, yet the runbook waits for only one pod to
+/// remain.
 async fn delete_stale_pods(round: &Round) -> Result<()> {
     for (node, _) in round.view.hosts.iter().filter(|(_, host)| host.lacks(Component::Etcd)) {
-        let name = &format!("etcd-{node}");
-        let pods = |c| Api::<Pod>::namespaced(c, NAMESPACE);
-        let pod = round.server.call(|client| async move { pods(client).get(name).await }).await;
+        let pod_name = &format!("etcd-{node}");
+        let pod_api = |client| Api::<Pod>::namespaced(client, NAMESPACE);
+        let pod =
+            round.server.call(|client| async move { pod_api(client).get(pod_name).await }).await;
         let containers = pod.ok().and_then(|pod| pod.status?.container_statuses);
-        if containers.is_some_and(|all| all.first().is_some_and(|container| container.ready)) {
-            let at_once = &DeleteParams::default().grace_period(0);
+        if containers
+            .is_some_and(|statuses| statuses.first().is_some_and(|container| container.ready))
+        {
+            let delete_params = &DeleteParams::default().grace_period(0);
             round
                 .server
-                .call(|client| async move { pods(client).delete(name, at_once).await })
+                .call(|client| async move { pod_api(client).delete(pod_name, delete_params).await })
                 .await?;
         }
     }
     Ok(())
 }
 
-/// Reports why nothing is done, where the kinds exist already.
-async fn refuse(round: &Round, why: &str) -> Result<()> {
+/// Sets `Degraded` on the component objects that already exist. Always returns an error.
+async fn report_unsupported_cluster(round: &Round, reason: &str) -> Result<()> {
     for kind in KINDS.iter().filter(|kind| kind.component.is_some()) {
-        let Some(old) = round.objects.get(kind.name) else { continue };
-        let mut object = old.clone();
-        object.set_condition("Degraded", (true, "ClusterNotSupported", why), &time());
-        write(round, kind, old, &object).await?;
+        let Some(old_object) = round.objects.get(kind.name) else { continue };
+        let mut object = old_object.clone();
+        let state = ConditionState::new(true, "ClusterNotSupported", reason);
+        object.set_condition("Degraded", state, &now_rfc3339());
+        write_status(round, kind, old_object, &object).await?;
     }
-    Err(Error::UnsupportedCluster(why.to_owned()))
+    Err(Error::UnsupportedCluster(reason.to_owned()))
 }
 
-fn time() -> String {
+fn now_rfc3339() -> String {
     jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Takes or renews the controller's Lease. Returns whether this operator is the controller.
-async fn leads(context: &Context, server: &Server) -> Result<bool> {
-    let mut lease = leases::read(server, LEADER).await?;
-    let is_own = leases::holder(&lease) == Some(&context.node);
-    context.metrics.is_controller.set(is_own.into());
-    if !is_own && is_fresh(&lease, LEADER_AGE_MAX) {
+/// Acquires or renews the leader Lease. Returns whether this operator is the controller.
+async fn acquire_or_renew_leadership(context: &Context, server: &Server) -> Result<bool> {
+    let mut lease = leases::read(server, LEADER_LEASE).await?;
+    let is_holder = leases::holder(&lease) == Some(&context.node);
+    context.metrics.is_controller.set(is_holder.into());
+    if !is_holder && is_fresh(&lease, LEADER_TIMEOUT_SECS) {
         return Ok(false);
     }
-    if is_fresh(&lease, RENEWAL) {
+    if is_fresh(&lease, RENEW_INTERVAL_SECS) {
         return Ok(true);
     }
+
     leases::renew(&mut lease, Some(context.node.clone()));
-    let written = leases::write(server, &lease).await;
-    match written {
+    match leases::write(server, &lease).await {
         Ok(_) => {
-            if !is_own {
+            if !is_holder {
                 info!("this operator is the controller now");
             }
             Ok(true)
         }
-        // The agent creates the namespace.
+        // Another operator won the race, or the agent has not created the namespace yet.
         Err(error) if error.is_conflict() || error.is_missing() => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Creates the kinds and their objects. Only what is missing is created.
-async fn create_kinds(round: &Round) -> Result<()> {
+/// Applies the CRDs and creates any missing `cluster` objects.
+async fn create_crds_and_objects(round: &Round) -> Result<()> {
     let server = &round.server;
-    let new = &PostParams::default();
+    let params = &PostParams::default();
     for definition in &kinds::definitions() {
-        let applied = server.call(|client| async move {
+        let request = server.call(|client| async move {
             let name = definition.name_any();
             let patch = Patch::Apply(definition);
             Api::<CustomResourceDefinition>::all(client).patch(&name, &as_owner(), &patch).await
         });
-        applied.await?;
+        request.await?;
     }
-    let mut created = Vec::new();
+
+    let mut results = Vec::new();
     for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.name)) {
-        let create = |client| async move { kind.api(client).create(new, &kind.object()).await };
-        created.push(allow_conflict(server.call(create).await));
+        let create_object =
+            |client| async move { kind.api(client).create(params, &kind.object()).await };
+        results.push(allow_conflict(server.call(create_object).await));
     }
     if round.api_server.is_none() {
         let object = &ApiServer::with_cipher_of(&round.encryption.keyring);
-        let create =
-            |client| async move { Api::<ApiServer>::all(client).create(new, object).await };
-        created.push(allow_conflict(server.call(create).await));
+        let create_object =
+            |client| async move { Api::<ApiServer>::all(client).create(params, object).await };
+        results.push(allow_conflict(server.call(create_object).await));
     }
-    // A new kind is served after a moment.
-    let error = created.into_iter().filter_map(Result::err).find(|error| !error.is_missing());
+
+    // Ignore 404 errors: the API server needs a moment before it serves a new CRD.
+    let error = results.into_iter().filter_map(Result::err).find(|error| !error.is_missing());
     error.map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Writes the status of one object.
-async fn update(
+/// Recomputes the status of the object of `kind`, and writes it if it has changed.
+async fn update_status(
     context: &Context,
     round: &Round,
     kind: &Kind,
     encryption: &EncryptionProgress,
 ) -> Result<()> {
-    let Some(old) = round.objects.get(kind.name) else {
+    let Some(old_object) = round.objects.get(kind.name) else {
         return Ok(());
     };
-    let mut object = old.clone();
-    let now = time();
+    let mut object = old_object.clone();
+    let now = now_rfc3339();
+
     if let Some(component) = kind.component
         && let Some(status) = next_status(&round.view, component)
     {
         object.set_status(&status);
-        object.set_condition("Degraded", (false, "AsExpected", ""), &now);
+        object.set_condition("Degraded", ConditionState::AS_EXPECTED, &now);
+
         let (is_progressing, reason, message) = progress(&status);
-        let progressing = (is_progressing, reason, &*message);
-        object.set_condition("NodeInstallerProgressing", progressing, &now);
-        let failed = failures(&status);
-        let reason = if failed.is_empty() { "AsExpected" } else { "InstallerPodFailed" };
-        let degraded = (!failed.is_empty(), reason, &*failed);
-        object.set_condition("NodeInstallerDegraded", degraded, &now);
-        let waits = obstacle(context, round, component, &status);
-        let reason = if waits.is_empty() { "AsExpected" } else { "Waiting" };
-        let waiting = (!waits.is_empty(), reason, &*waits);
-        object.set_condition("RolloutWaiting", waiting, &now);
+        let state = ConditionState::new(is_progressing, reason, &message);
+        object.set_condition("NodeInstallerProgressing", state, &now);
+
+        let failures = describe_failures(&status);
+        let state = ConditionState::from_problem("InstallerPodFailed", &failures);
+        object.set_condition("NodeInstallerDegraded", state, &now);
+
+        let obstacle = describe_rollout_obstacle(context, round, component, &status);
+        let state = ConditionState::from_problem("Waiting", &obstacle);
+        object.set_condition("RolloutWaiting", state, &now);
     }
+
     if kind.component == Some(Component::Etcd) {
-        describe_members(&mut object, round, &now);
-        describe_hosts(&mut object, round, &now);
-        if let Err(why) = keep_archive_flags(context, round, old).await {
-            object.set_condition(
-                "ArchiveDegraded",
-                (true, "KubeadmWouldUndoFlags", &why.to_string()),
-                &now,
-            );
+        set_member_conditions(&mut object, round, &now);
+        set_host_conditions(&mut object, round, &now);
+        if let Err(error) = persist_archive_flags(context, round, old_object).await {
+            let message = error.to_string();
+            let state = ConditionState::new(true, "KubeadmWouldUndoFlags", &message);
+            object.set_condition("ArchiveDegraded", state, &now);
         }
-        // Without its ConfigMap, kubeadm writes no manifest anew.
+        // Without its ConfigMap kubeadm cannot regenerate manifests, so there is nothing to check.
         if let Ok(data_dir) = kubeadm::data_dir(&round.server).await {
-            describe_data_paths(&mut object, round, &data_dir, &now);
+            set_data_path_condition(&mut object, round, &data_dir, &now);
         }
     }
+
     if let Some(resources) = kind.encrypted {
         let keyring = &round.encryption.keyring;
-        let (is_done, reason, message) = keyring.condition(wanted_cipher(round), resources);
-        object.set_condition("Encrypted", (is_done, reason, &message), &now);
+        let (is_done, reason, message) = keyring.condition(desired_cipher(round), resources);
+        object.set_condition("Encrypted", ConditionState::new(is_done, reason, &message), &now);
     }
     if kind.component == Some(Component::ApiServer) {
-        let waiting = match encryption {
-            EncryptionProgress::Waiting(why) => (true, "Waiting", &**why),
-            _ => (false, "AsExpected", ""),
+        let state = match encryption {
+            EncryptionProgress::Waiting(message) => ConditionState::new(true, "Waiting", message),
+            _ => ConditionState::AS_EXPECTED,
         };
-        object.set_condition("EncryptionWaiting", waiting, &now);
-        if let EncryptionProgress::Next(encryption) = encryption {
+        object.set_condition("EncryptionWaiting", state, &now);
+        if let EncryptionProgress::Advanced(encryption) = encryption {
             object.status.encryption = Some(encryption.clone());
         }
     }
-    write(round, kind, old, &object).await
+
+    write_status(round, kind, old_object, &object).await
 }
 
-async fn write(round: &Round, kind: &Kind, old: &Operand, object: &Operand) -> Result<()> {
-    if old == object {
+/// Writes the status of `object` if it differs from `old_object`, and logs the changed conditions.
+async fn write_status(
+    round: &Round,
+    kind: &Kind,
+    old_object: &Operand,
+    object: &Operand,
+) -> Result<()> {
+    if old_object == object {
         return Ok(());
     }
-    for condition in object.status.conditions.iter().filter(|c| !old.status.conditions.contains(c))
-    {
+
+    let old_conditions = &old_object.status.conditions;
+    let changed_conditions =
+        object.status.conditions.iter().filter(|condition| !old_conditions.contains(condition));
+    for condition in changed_conditions {
         if let Some(message) = condition.message.as_ref().filter(|message| !message.is_empty()) {
             info!("{} of {}: {message}", condition.name, kind.name);
         }
     }
-    let written = round.server.call(|client| async {
+
+    let request = round.server.call(|client| async {
         kind.api(client).replace_status(CLUSTER, &PostParams::default(), object).await
     });
-    // Another writer was faster, and the next round sees the result.
-    allow_conflict(written.await)?;
+    // On a conflict, the next round starts from the other writer's result.
+    allow_conflict(request.await)?;
     crash::after(format!(
         "{:?}",
         (kind.name, &object.status.node_statuses, &object.status.encryption)
@@ -248,123 +283,148 @@ async fn write(round: &Round, kind: &Kind, old: &Operand, object: &Operand) -> R
     Ok(())
 }
 
-/// Returns an error that the operator of a host has reported.
-fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
+/// Returns the error that the operator on `node` has reported in the annotation `key`.
+fn reported_error<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
     if round.view.hosts.get(node)?.report.is_none() {
         return Some("the operator is not reporting");
     }
     let lease = round.leases.get(&leases::of_host(node))?;
-    annotation(lease, key).filter(|why| !why.is_empty())
+    annotation(lease, key).filter(|reason| !reason.is_empty())
 }
 
-/// Shows the errors of all hosts, which are otherwise only in their logs.
-fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
+/// Copies the hosts' errors into conditions, since they would otherwise appear only in the logs.
+fn set_host_conditions(object: &mut Operand, round: &Round, now: &str) {
     let has_backups = object.spec.backup.is_some();
     let has_archive = object.spec.archive.is_some();
-    for (name, key, applies) in [
+    for (name, key, is_enabled) in [
         ("AgentsDegraded", AGENT_ERROR, true),
         ("BackupsDegraded", BACKUP_ERROR, has_backups),
         ("ArchiveDegraded", ARCHIVE_ERROR, has_archive),
     ] {
-        let nodes = round.view.hosts.keys().filter(|_| applies);
+        let nodes = round.view.hosts.keys().filter(|_| is_enabled);
         let errors =
-            nodes.filter_map(|node| Some(format!("{node}: {}", reported(round, node, key)?)));
+            nodes.filter_map(|node| Some(format!("{node}: {}", reported_error(round, node, key)?)));
         let message = errors.collect::<Vec<_>>().join("; ");
-        let reason = if message.is_empty() { "AsExpected" } else { "HostFailed" };
-        object.set_condition(name, (!message.is_empty(), reason, &message), now);
+        object.set_condition(name, ConditionState::from_problem("HostFailed", &message), now);
     }
 }
 
-/// Gives kubeadm the flags of the archive once a member runs with them. Upstream etcd would not
-/// start.
-async fn keep_archive_flags(context: &Context, round: &Round, etcd: &Operand) -> Result<()> {
+/// Stores the archive flags in kubeadm's configuration, but only once the local member has run
+/// successfully with them, because upstream etcd would refuse to start.
+async fn persist_archive_flags(context: &Context, round: &Round, etcd: &Operand) -> Result<()> {
     let flags = etcd.spec.archive_flags();
-    let text = context.files.manifest(Component::Etcd)?.unwrap_or_default();
-    let is_in_place = flags.iter().all(|(name, value)| manifest::flag(&text, name) == Some(value));
-    if is_in_place && context.files.look(Component::Etcd)?.proved {
+    let manifest = context.files.manifest(Component::Etcd)?.unwrap_or_default();
+    let has_flags =
+        flags.iter().all(|(name, value)| manifest::flag(&manifest, name) == Some(value));
+    if has_flags && context.files.look(Component::Etcd)?.proved {
         kubeadm::set_archive_flags(&round.server, &flags).await?;
     }
     Ok(())
 }
 
-/// Names the hosts whose member kubeadm would point at other data.
-fn describe_data_paths(object: &mut Operand, round: &Round, data_dir: &str, now: &str) {
-    let differs = |node: &String| {
+/// Reports the hosts on which `kubeadm upgrade` would switch etcd to a different data directory.
+fn set_data_path_condition(object: &mut Operand, round: &Round, data_dir: &str, now: &str) {
+    let describe_mismatch = |node: &String| {
         let path = annotation(round.leases.get(&leases::of_host(node))?, DATA_PATH)?;
         (!path.is_empty() && path != data_dir).then(|| format!("{node} has its data in {path}; "))
     };
-    let hosts: String = round.view.hosts.keys().filter_map(differs).collect();
+    let mismatches: String = round.view.hosts.keys().filter_map(describe_mismatch).collect();
     let message = format!(
-        "{hosts}kubeadm upgrade would serve what is in {data_dir} instead: move the data there \
-         first (docs/kubeadm.md)"
+        "{mismatches}kubeadm upgrade would serve what is in {data_dir} instead: move the data \
+         there first (docs/kubeadm.md)"
     );
-    let state = match hosts.is_empty() {
-        true => (false, "AsExpected", ""),
-        false => (true, "KubeadmWouldUndoPath", &*message),
+    let state = if mismatches.is_empty() {
+        ConditionState::AS_EXPECTED
+    } else {
+        ConditionState::new(true, "KubeadmWouldUndoPath", &message)
     };
     object.set_condition("DataPathDegraded", state, now);
 }
 
-fn failures(status: &Status) -> String {
-    let failed = status.nodes.iter().filter_map(|(name, node)| {
-        let (revision, why) = node.failed.as_ref()?;
+/// Lists the hosts on which the latest revision has failed. The result is empty if none has.
+fn describe_failures(status: &Status) -> String {
+    let messages = status.nodes.iter().filter_map(|(name, node)| {
+        let (revision, reason) = node.failed.as_ref()?;
         let is_latest = *revision == status.latest;
-        is_latest.then(|| format!("{name} has failed at revision {revision}: {why}"))
+        is_latest.then(|| format!("{name} has failed at revision {revision}: {reason}"))
     });
-    failed.collect::<Vec<_>>().join("; ")
+    messages.collect::<Vec<_>>().join("; ")
 }
 
-/// Returns what the next restart waits for.
-fn obstacle(context: &Context, round: &Round, component: Component, status: &Status) -> String {
-    let is_silent =
+/// Explains what the component's next restart is waiting for, or returns an empty string.
+fn describe_rollout_obstacle(
+    context: &Context,
+    round: &Round,
+    component: Component,
+    status: &Status,
+) -> String {
+    let lacks_report =
         |name: &&String| round.view.hosts.get(*name).is_some_and(|host| host.report.is_none());
-    let silent = round.view.hosts.keys().find(is_silent);
-    let target = status.nodes.iter().find(|(_, node)| node.target.is_some());
-    let is_behind = status.nodes.values().any(|node| node.current < status.latest);
-    match (target, silent) {
+    let silent_host = round.view.hosts.keys().find(lacks_report);
+    let target_host = status.nodes.iter().find(|(_, node)| node.target.is_some());
+    let has_outdated_host = status.nodes.values().any(|node| node.current < status.latest);
+
+    match (target_host, silent_host) {
         (Some((name, _)), _) => {
             let is_missing = round.view.hosts.get(name).is_some_and(|host| host.lacks(component));
-            let check = may_stop(&round.view, name, component, context.flags.periods().settle);
-            let why = check.err().filter(|_| !is_missing).map(|why| why.to_string());
-            let why = why.or_else(|| {
-                let needed = component.needs()?;
-                let state = round.view.hosts.get(name)?.installed(needed)?;
-                (!state.healthy).then(|| format!("its {} is not healthy", needed.name()))
+            let safety_check =
+                may_stop(&round.view, name, component, context.flags.periods().settle);
+            let safety_obstacle =
+                safety_check.err().filter(|_| !is_missing).map(|obstacle| obstacle.to_string());
+            let obstacle = safety_obstacle.or_else(|| {
+                let dependency = component.needs()?;
+                let state = round.view.hosts.get(name)?.installed(dependency)?;
+                (!state.healthy).then(|| format!("its {} is not healthy", dependency.name()))
             });
-            let why = why.as_deref().or_else(|| reported(round, name, AGENT_ERROR));
-            why.map(|why| format!("{name} waits: {why}")).unwrap_or_default()
+            let reason = obstacle.as_deref().or_else(|| reported_error(round, name, AGENT_ERROR));
+            reason.map(|reason| format!("{name} waits: {reason}")).unwrap_or_default()
         }
-        (None, Some(name)) if is_behind => format!("the operator on {name} is not reporting"),
+        (None, Some(name)) if has_outdated_host => {
+            format!("the operator on {name} is not reporting")
+        }
         _ => {
-            let lacking = round.view.hosts.iter().find(|(_, host)| host.lacks(component));
+            let host_without_manifest =
+                round.view.hosts.iter().find(|(_, host)| host.lacks(component));
             let advice = "has no manifest: set a new forceRedeploymentReason";
-            lacking.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
+            host_without_manifest.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
         }
     }
 }
 
-fn describe_members(object: &mut Operand, round: &Round, now: &str) {
+fn set_member_conditions(object: &mut Operand, round: &Round, now: &str) {
     let Some(members) = &round.view.members else {
-        let unknown = (false, "NoQuorum", "etcd does not serve linearizable reads");
-        return object.set_condition("EtcdMembersAvailable", unknown, now);
+        let state =
+            ConditionState::new(false, "NoQuorum", "etcd does not serve linearizable reads");
+        object.set_condition("EtcdMembersAvailable", state, now);
+        return;
     };
-    let healthy = members.iter().filter(|member| member.healthy && !member.learner).count();
-    let voters = members.iter().filter(|member| !member.learner).count();
-    let message = format!("{healthy} of {voters} members are available");
-    let is_quorate = healthy > voters / 2;
-    let reason = if is_quorate { "EtcdQuorate" } else { "NoQuorum" };
-    object.set_condition("EtcdMembersAvailable", (is_quorate, reason, &message), now);
-    let has_unhealthy = healthy < voters;
+
+    let healthy_count = members.iter().filter(|member| member.healthy && !member.learner).count();
+    let voter_count = members.iter().filter(|member| !member.learner).count();
+    let message = format!("{healthy_count} of {voter_count} members are available");
+    let has_quorum = healthy_count > voter_count / 2;
+    let reason = if has_quorum { "EtcdQuorate" } else { "NoQuorum" };
+    object.set_condition(
+        "EtcdMembersAvailable",
+        ConditionState::new(has_quorum, reason, &message),
+        now,
+    );
+
+    let has_unhealthy = healthy_count < voter_count;
     let reason = if has_unhealthy { "UnhealthyMembers" } else { "AsExpected" };
-    object.set_condition("EtcdMembersDegraded", (has_unhealthy, reason, &message), now);
+    object.set_condition(
+        "EtcdMembersDegraded",
+        ConditionState::new(has_unhealthy, reason, &message),
+        now,
+    );
 }
 
-async fn change_members(context: &Context, round: &Round) -> Result<()> {
+async fn reconcile_membership(context: &Context, round: &Round) -> Result<()> {
     let Some(step) = member_steps(&round.view, &context.flags.periods()) else { return Ok(()) };
     let (endpoint, members) = context.member_list(&round.addresses).await?;
     match step {
         MemberStep::Promote(id) => {
-            // etcd refuses until the learner is in sync.
+            // etcd rejects the promotion until the learner has caught up.
             if context.etcd.promote(&endpoint, id).await.is_ok() {
                 info!("member {id:x} was promoted to a voting member");
                 crash::after(("promoted", id));
@@ -372,8 +432,10 @@ async fn change_members(context: &Context, round: &Round) -> Result<()> {
             Ok(())
         }
         MemberStep::Remove(id) => {
-            // The view lacks a Node that has only lost its label.
-            if let Some(member) = members.iter().find(|m| m.id == id && !m.name.is_empty()) {
+            // A Node that merely lost its label is also absent from the view, so look it up.
+            if let Some(member) =
+                members.iter().find(|member| member.id == id && !member.name.is_empty())
+            {
                 let node = round
                     .server
                     .call(|client| async { Api::<Node>::all(client).get(&member.name).await })
@@ -390,81 +452,94 @@ async fn change_members(context: &Context, round: &Round) -> Result<()> {
     }
 }
 
-fn wanted_cipher(round: &Round) -> Option<mainstay_operator_plan::Cipher> {
+fn desired_cipher(round: &Round) -> Option<mainstay_operator_plan::Cipher> {
     round.api_server.as_ref()?.cipher()
 }
 
-/// What a round has done for encryption.
+/// The outcome of one round's encryption step.
 enum EncryptionProgress {
     /// `status.encryption` stays as it is.
     Unchanged,
     /// The new `status.encryption`.
-    Next(Value),
-    /// The message of the condition `EncryptionWaiting`.
+    Advanced(Value),
+    /// The step cannot proceed. Holds the message for the `EncryptionWaiting` condition.
     Waiting(String),
 }
 
-/// Calls [`encrypt`], unless its last call has failed only a moment ago.
-async fn encrypt_or_wait(context: &Context, round: &Round) -> EncryptionProgress {
-    let wait = || context.encryption_wait.lock();
-    let last = wait().clone();
-    if let Some((_, why)) = last.filter(|(time, _)| time.elapsed() < ENCRYPTION_RETRY) {
-        return EncryptionProgress::Waiting(why);
+/// Calls [`advance_encryption`], unless it failed less than [`ENCRYPTION_RETRY_DELAY`] ago.
+async fn advance_encryption_with_backoff(context: &Context, round: &Round) -> EncryptionProgress {
+    let last_wait = context.encryption_wait.lock().clone();
+    if let Some(wait) = last_wait
+        && wait.failed_at.elapsed() < ENCRYPTION_RETRY_DELAY
+    {
+        return EncryptionProgress::Waiting(wait.reason);
     }
-    let next = encrypt(context, round).await;
-    *wait() = next.as_ref().err().map(|why| (Instant::now(), why.to_string()));
-    match next {
-        Ok(next) => next.map_or(EncryptionProgress::Unchanged, EncryptionProgress::Next),
-        Err(why) => EncryptionProgress::Waiting(why.to_string()),
+
+    let result = advance_encryption(context, round).await;
+    *context.encryption_wait.lock() = result
+        .as_ref()
+        .err()
+        .map(|error| EncryptionWait { failed_at: Instant::now(), reason: error.to_string() });
+    match result {
+        Ok(Some(status)) => EncryptionProgress::Advanced(status),
+        Ok(None) => EncryptionProgress::Unchanged,
+        Err(error) => EncryptionProgress::Waiting(error.to_string()),
     }
 }
 
-/// Takes the next step of encryption. Returns the new field `status.encryption` of `KubeAPIServer`.
-async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>> {
-    let rotation = context.flags.periods().rotation;
+/// Executes the next encryption step. Returns the new `status.encryption` if it has changed.
+async fn advance_encryption(context: &Context, round: &Round) -> Result<Option<Value>> {
+    let rotation_secs = context.flags.periods().rotation;
     let keyring = &round.encryption.keyring;
-    let overrides = round.objects.get(KUBE_API_SERVER.name);
-    let overrides = overrides.and_then(|object| object.spec.unsupported_config_overrides.as_ref());
-    let reason = overrides.and_then(|overrides| overrides.pointer("/encryption/reason"));
+    let overrides = round
+        .objects
+        .get(KUBE_API_SERVER.name)
+        .and_then(|object| object.spec.unsupported_config_overrides.as_ref());
+    let rotation_reason = overrides.and_then(|overrides| overrides.pointer("/encryption/reason"));
     let mut facts = Facts {
         now: now(),
-        wanted: wanted_cipher(round),
-        reason: reason.and_then(Value::as_str).unwrap_or_default().to_owned(),
+        wanted: desired_cipher(round),
+        reason: rotation_reason.and_then(Value::as_str).unwrap_or_default().to_owned(),
         is_loaded: true,
         stored: None,
     };
-    // Servers are asked only if something has to be done.
-    let mut step = keyring.next_step(&facts, rotation);
+
+    // `is_loaded` is only assumed so far. It is verified below if there is anything to do.
+    let mut step = keyring.next_step(&facts, rotation_secs);
     if matches!(step, EncryptionStep::Done) {
         return Ok(None);
     }
+
     if round.view.rollouts.get(&Component::ApiServer).is_none_or(|rollout| !rollout.managed) {
         return Err(EncryptionObstacle::Unmanaged.into());
     }
-    let manifest = context.files.newest_manifest(Component::ApiServer);
-    kubeadm::check_encryption_flag(&manifest?.unwrap_or_default())?;
+    let manifest = context.files.newest_manifest(Component::ApiServer)?;
+    kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
     if !keyring.file.is_empty() {
         rewrite::check_loaded(context, round).await?;
     }
+
     if step == EncryptionStep::Read {
-        let writer = keyring.file.first().copied().unwrap_or(Provider::Identity);
-        let stored = rewrite::read(context, round, writer).await?;
-        facts.stored = Some(stored.forms);
-        step = keyring.next_step(&facts, rotation);
+        let write_provider = keyring.file.first().copied().unwrap_or(Provider::Identity);
+        let scan = rewrite::read(context, round, write_provider).await?;
+        facts.stored = Some(scan.forms);
+        step = keyring.next_step(&facts, rotation_secs);
         if step == EncryptionStep::Refuse {
-            let key = stored.others.first().map_or("a value", String::as_str);
+            let key = scan.others.first().map_or("a value", String::as_str);
             return Err(EncryptionObstacle::UnknownKey(key.to_owned()).into());
         } else if step == EncryptionStep::Rewrite {
-            rewrite::rewrite(&round.server, &stored.others).await?;
-        } else if !keyring.encrypted && writer != Provider::Identity {
-            rewrite::forget(context, round, stored.revision).await?;
+            rewrite::rewrite(&round.server, &scan.others).await?;
+        } else if !keyring.encrypted && write_provider != Provider::Identity {
+            rewrite::forget(context, round, scan.revision).await?;
         }
     }
-    let EncryptionStep::Store(next) = step else { return Ok(None) };
+
+    let EncryptionStep::Store(next_keyring) = step else { return Ok(None) };
     if keyring.file.is_empty() {
         kubeadm::add_encryption(&round.server).await?;
     }
-    info!("API servers read values with {:?}", next.file);
-    let next = round.encryption.with(next, &context.files.kubernetes("pki/sa.key"))?;
-    serde_json::to_value(next).map(Some).map_err(Error::from)
+    info!("API servers read values with {:?}", next_keyring.file);
+    let next_status =
+        round.encryption.with(next_keyring, &context.files.kubernetes("pki/sa.key"))?;
+    Ok(Some(serde_json::to_value(next_status)?))
 }

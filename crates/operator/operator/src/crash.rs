@@ -1,7 +1,7 @@
-//! Crashes for the acceptance tests. Optimized builds have none.
+//! Crash injection for the acceptance tests. It is active only in builds with debug assertions.
 //!
-//! The points of `mainstay-failpoints` have fixed names and forget their counts with the process.
-//! Here each distinct change of a file, an object or a member ends the process once.
+//! Each distinct change to a file, object or member kills the process once. `mainstay-failpoints`
+//! cannot do this, because its failpoints have fixed names and its counters do not survive a crash.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -9,17 +9,21 @@ use std::path::Path;
 
 use rustix::process::{Signal, getpid, kill_process};
 
-/// Variable that names a directory with one file for each crash so far.
-const DIRECTORY: &str = "MAINSTAY_OPERATOR_CRASHES";
+/// The environment variable that enables crashes. It names a directory with one file per crash.
+const CRASH_DIR_ENV_VAR: &str = "MAINSTAY_OPERATOR_CRASHES";
 
-/// Ends the process with SIGKILL if a test has asked for crashes and `change` is new.
+/// Kills this process with SIGKILL if crashes are enabled and `change` has not caused one yet.
+// RENAME after=inject_after
 pub(crate) fn after(change: impl Hash) {
-    let Some(directory) = std::env::var_os(DIRECTORY).filter(|_| cfg!(debug_assertions)) else {
+    let Some(directory) = std::env::var_os(CRASH_DIR_ENV_VAR).filter(|_| cfg!(debug_assertions))
+    else {
         return;
     };
+
     let mut hasher = DefaultHasher::new();
     change.hash(&mut hasher);
-    if File::create_new(Path::new(&directory).join(hasher.finish().to_string())).is_ok() {
+    let marker_path = Path::new(&directory).join(hasher.finish().to_string());
+    if File::create_new(marker_path).is_ok() {
         kill_process(getpid(), Signal::KILL).expect("a process may signal itself");
     }
 }

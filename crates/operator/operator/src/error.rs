@@ -1,4 +1,4 @@
-//! Reasons why a round of the operator fails. Their texts go into the log and into conditions.
+//! Errors of a reconciliation round. Their messages appear in the log and in status conditions.
 
 use std::io;
 use std::path::PathBuf;
@@ -50,22 +50,29 @@ pub(crate) enum Error {
     #[error("this cluster is not managed: {0}")]
     UnsupportedCluster(String),
     #[error("another operator is the controller now")]
+    // RENAME Deposed=LeadershipLost
     Deposed,
     #[error("the failed revision of etcd is not rolled back yet: {0}")]
+    // RENAME RevertWaits=RevertBlocked
     RevertWaits(Obstacle),
     #[error("the safety check took too long and will be retried")]
+    // RENAME StaleCheck=StaleSafetyCheck
     StaleCheck,
     #[error("no kubeadm manifest for {}: run `kubeadm init phase`", .0.name())]
     NoManifest(Component),
     #[error("the etcd manifest lacks --{0}")]
     MissingFlag(&'static str),
     #[error("etcd's hostPath is not /var/lib/etcd: add the member manually")]
+    // RENAME OtherDataPath=UnsupportedDataPath
     OtherDataPath,
     #[error("member {0:x} is kept until Node {1} is deleted")]
+    // RENAME NodeRemains=NodeStillExists
     NodeRemains(u64, String),
     #[error("spec.backup.every of etcd must be a duration, such as 24h")]
+    // RENAME BackupSchedule=InvalidBackupSchedule
     BackupSchedule,
     #[error("the member on this host does not serve linearizable reads")]
+    // RENAME OwnMemberUnhealthy=LocalMemberUnhealthy
     OwnMemberUnhealthy,
     #[error("no backup in {path}: {1}", path = .0.display())]
     Backup(PathBuf, Box<Error>),
@@ -75,6 +82,7 @@ pub(crate) enum Error {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ArchiveFault {
     #[error("the member runs upstream etcd, which does not write an archive")]
+    // RENAME GoMember=UpstreamMember
     GoMember,
     #[error("the member does not have the flags of spec.archive yet")]
     NoFlags,
@@ -97,14 +105,16 @@ pub(crate) enum ArchiveFault {
     KubeadmConfiguration,
 }
 
-/// What the next step of encryption waits for.
+/// Reason why the next encryption step cannot proceed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EncryptionObstacle {
     #[error("spec.managementState of kubeapiserver is Unmanaged")]
     Unmanaged,
     #[error(
-        "kube-apiserver has --encryption-provider-config={0}: decrypt, and remove the flag. Keep the file for older backups"
+        "kube-apiserver has --encryption-provider-config={0}: decrypt, and remove the flag. Keep \
+         the file for older backups"
     )]
+    // RENAME OtherFile=CustomEncryptionFile
     OtherFile(String),
     #[error(
         "ClusterConfiguration in kubeadm-config has an unknown format or another encryption file: \
@@ -121,10 +131,12 @@ pub(crate) enum EncryptionObstacle {
     #[error("kube-apiserver on {0} has not loaded the new file")]
     NotLoaded(String),
     #[error("etcd has no ConfigMap in /registry: --etcd-prefix is not supported")]
+    // RENAME OtherPrefix=UnsupportedPrefix
     OtherPrefix,
     #[error("{0} has a key that status.encryption lacks: decrypt manually")]
     UnknownKey(String),
     #[error("{0} in etcd is not an object")]
+    // RENAME NoObject=NotAnObject
     NoObject(String),
     #[error("{0}: {1}")]
     RewriteRefused(String, ApiError),

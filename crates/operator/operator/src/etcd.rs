@@ -1,4 +1,4 @@
-//! Calls to the members of etcd.
+//! The etcd RPCs that the operator and the supervisor use, with timeouts and cached connections.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -10,25 +10,27 @@ use mainstay_grpc::errors;
 use mainstay_proto::etcdserverpb as pb;
 
 /// Endpoint of this host's member.
+// RENAME OWN=LOCAL_ENDPOINT
 pub(crate) const OWN: &str = "https://127.0.0.1:2379";
-/// Timeout of a call, including the connection.
-const TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout of a defragmentation, which blocks an upstream member's etcd.
+/// Timeout of a request, including the time to connect.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout of a defragmentation or physical compaction, either of which can take minutes.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time between two compactions at a revision that does not exist yet.
-const REVISION_RETRY: Duration = Duration::from_secs(1);
-/// Keys and values of one page of a read. A value has up to 1.5 MiB.
-const PAGE: i64 = 200;
+/// Delay before retrying a compaction at a revision that does not exist yet.
+const FUTURE_REVISION_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of keys per range request. Each value can be as large as 1.5 MiB.
+const KEYS_PER_PAGE: i64 = 200;
 
-/// Client of all members.
+/// A client that can call any member. Clones share their connections.
 #[derive(Clone, Debug)]
+// RENAME Etcd=EtcdClientPool
 pub(crate) struct Etcd {
     options: Options,
     /// Connections by endpoint.
     clients: Arc<Mutex<BTreeMap<String, Client>>>,
 }
 
-/// Reason why a call to a member has failed.
+/// A failed request to an etcd member.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EtcdError {
     #[error(transparent)]
@@ -40,8 +42,9 @@ pub(crate) enum EtcdError {
 }
 
 impl EtcdError {
-    /// Returns whether the member responded with this error of etcd's API.
-    pub(crate) fn is(&self, named: &errors::EtcdError) -> bool {
+    /// Returns whether the member responded with the given etcd API error.
+    // RENAME is=is_api_error
+    pub(crate) fn is(&self, api_error: &errors::EtcdError) -> bool {
         let status = match self {
             EtcdError::Refused(status) => status,
             EtcdError::Connect(error) => match &**error {
@@ -50,12 +53,8 @@ impl EtcdError {
             },
             EtcdError::Timeout => return false,
         };
-        errors::by_text(status.message()) == Some(*named)
+        errors::by_text(status.message()) == Some(*api_error)
     }
-}
-
-fn refused(status: tonic::Status) -> EtcdError {
-    EtcdError::Refused(status)
 }
 
 impl Etcd {
@@ -68,83 +67,91 @@ impl Etcd {
     }
 
     async fn client(&self, endpoint: &str) -> Result<Client, EtcdError> {
-        if let Some(known) = self.clients().get(endpoint) {
-            return Ok(known.clone());
+        if let Some(client) = self.clients().get(endpoint) {
+            return Ok(client.clone());
         }
-        let client = Client::connect(endpoint, &self.options).await;
-        let client = client.map_err(|error| EtcdError::Connect(Box::new(error)))?;
+
+        let client = Client::connect(endpoint, &self.options)
+            .await
+            .map_err(|error| EtcdError::Connect(Box::new(error)))?;
         self.clients().insert(endpoint.to_owned(), client.clone());
         Ok(client)
     }
 
-    /// Limits the time of a call. After an error all connections are made anew, which also reads
-    /// renewed certificates.
-    async fn within<T>(
+    /// Runs `call` with a timeout. Any error drops all cached connections, so that the next request
+    /// reconnects and picks up renewed certificates.
+    async fn call_with_timeout<T>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         call: impl Future<Output = Result<T, EtcdError>>,
     ) -> Result<T, EtcdError> {
-        let result = tokio::time::timeout(limit, call).await;
-        let result = result.unwrap_or(Err(EtcdError::Timeout));
-        result.inspect_err(|_| self.clients().clear())
+        let result = tokio::time::timeout(timeout, call).await.unwrap_or(Err(EtcdError::Timeout));
+        if result.is_err() {
+            self.clients().clear();
+        }
+        result
     }
 
-    /// Returns the members by a linearizable read.
+    /// Lists the members with a linearizable read.
     pub(crate) async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, EtcdError> {
         Ok(self.member_list(endpoint).await?.members)
     }
 
-    /// Returns the response to a linearizable read of the members.
+    /// Sends a linearizable `MemberList` request and returns the whole response.
     pub(crate) async fn member_list(
         &self,
         endpoint: &str,
     ) -> Result<pb::MemberListResponse, EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberListRequest { linearizable: true };
-            let answer = client.cluster().member_list(request).await.map_err(refused)?;
-            Ok(answer.into_inner())
+            let response =
+                client.cluster().member_list(request).await.map_err(EtcdError::Refused)?;
+            Ok(response.into_inner())
         })
         .await
     }
 
     /// Returns the status of the member at `endpoint`.
     pub(crate) async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
-            let answer =
-                client.maintenance().status(pb::StatusRequest {}).await.map_err(refused)?;
-            Ok(answer.into_inner())
+            let response = client
+                .maintenance()
+                .status(pb::StatusRequest {})
+                .await
+                .map_err(EtcdError::Refused)?;
+            Ok(response.into_inner())
         })
         .await
     }
 
-    /// Returns whether the member answers a linearizable read.
+    /// Returns whether the member serves a linearizable read.
     pub(crate) async fn is_healthy(&self, endpoint: &str) -> bool {
         let read = async {
             let client = self.client(endpoint).await?;
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-            client.kv().range(request).await.map_err(refused)
+            client.kv().range(request).await.map_err(EtcdError::Refused)
         };
-        self.within(TIMEOUT, read).await.is_ok()
+        self.call_with_timeout(REQUEST_TIMEOUT, read).await.is_ok()
     }
 
     /// Returns whether a member has raised an alarm.
     pub(crate) async fn has_alarm(&self, endpoint: &str) -> Result<bool, EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
-            let answer = client.maintenance().alarm(pb::AlarmRequest::default()).await;
-            Ok(!answer.map_err(refused)?.into_inner().alarms.is_empty())
+            let response = client.maintenance().alarm(pb::AlarmRequest::default()).await;
+            Ok(!response.map_err(EtcdError::Refused)?.into_inner().alarms.is_empty())
         })
         .await
     }
 
-    /// Gives leadership to the member `id`. Only the leader accepts the call.
+    /// Transfers leadership to the member `id`. `endpoint` must be the current leader.
     pub(crate) async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MoveLeaderRequest { target_id: id };
-            client.maintenance().move_leader(request).await.map(drop).map_err(refused)
+            client.maintenance().move_leader(request).await.map(drop).map_err(EtcdError::Refused)
         })
         .await
     }
@@ -155,117 +162,134 @@ impl Etcd {
         endpoint: &str,
         peer_url: &str,
     ) -> Result<Vec<pb::Member>, EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
-            let peer_ur_ls = vec![peer_url.to_owned()];
-            let request = pb::MemberAddRequest { peer_ur_ls, is_learner: true };
-            let answer = client.cluster().member_add(request).await.map_err(refused)?;
-            Ok(answer.into_inner().members)
+            let peer_urls = vec![peer_url.to_owned()];
+            let request = pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner: true };
+            let response =
+                client.cluster().member_add(request).await.map_err(EtcdError::Refused)?;
+            Ok(response.into_inner().members)
         })
         .await
     }
 
-    /// Promotes a learner that is in sync.
+    /// Promotes a learner to a voter. Fails if the learner has not caught up.
+    // RENAME promote=promote_learner
     pub(crate) async fn promote(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberPromoteRequest { id };
-            client.cluster().member_promote(request).await.map(drop).map_err(refused)
+            client.cluster().member_promote(request).await.map(drop).map_err(EtcdError::Refused)
         })
         .await
     }
 
-    /// Removes a member.
+    /// Removes the member `id` from the cluster.
+    // RENAME remove=remove_member
     pub(crate) async fn remove(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
-        self.within(TIMEOUT, async {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
-            client.cluster().member_remove(request).await.map(drop).map_err(refused)
+            client.cluster().member_remove(request).await.map(drop).map_err(EtcdError::Refused)
         })
         .await
     }
 
-    /// Turns authentication on with this password for root, and returns whether it was off.
+    /// Sets the root password and enables authentication. Returns false if it was already enabled.
     pub(crate) async fn enable_auth(
         &self,
         endpoint: &str,
         password: &str,
     ) -> Result<bool, EtcdError> {
-        self.within(TIMEOUT * 5, async {
+        self.call_with_timeout(REQUEST_TIMEOUT * 5, async {
             let mut auth = self.client(endpoint).await?.auth();
-            let status = auth.auth_status(pb::AuthStatusRequest {}).await.map_err(refused)?;
+            let status =
+                auth.auth_status(pb::AuthStatusRequest {}).await.map_err(EtcdError::Refused)?;
             if status.into_inner().enabled {
                 return Ok(false);
             }
+
             let name = "root".to_owned();
             let password = password.to_owned();
-            // The user may exist, with any password. If it could not be added, the next call fails.
-            let add = pb::AuthUserAddRequest {
+            // Ignore errors, as the user may already exist with a different password. If it could
+            // not be added, changing the password fails below.
+            let add_request = pb::AuthUserAddRequest {
                 name: name.clone(),
                 password: password.clone(),
                 ..Default::default()
             };
-            let _ = auth.user_add(add).await;
-            let change = pb::AuthUserChangePasswordRequest {
+            let _ = auth.user_add(add_request).await;
+
+            let password_request = pb::AuthUserChangePasswordRequest {
                 name: name.clone(),
                 password,
                 ..Default::default()
             };
-            auth.user_change_password(change).await.map_err(refused)?;
-            let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
-            auth.user_grant_role(grant).await.map_err(refused)?;
-            auth.auth_enable(pb::AuthEnableRequest {}).await.map(|_| true).map_err(refused)
+            auth.user_change_password(password_request).await.map_err(EtcdError::Refused)?;
+
+            let grant_request = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
+            auth.user_grant_role(grant_request).await.map_err(EtcdError::Refused)?;
+            auth.auth_enable(pb::AuthEnableRequest {}).await.map_err(EtcdError::Refused)?;
+            Ok(true)
         })
         .await
     }
 
-    /// Calls `visit` with each key below `prefix` and its value. Returns the revision of the read.
+    /// Calls `visit` with each key and value under `prefix`. Returns the revision that was read.
+    // RENAME read_all=scan_prefix
     pub(crate) async fn read_all(
         &self,
         endpoint: &str,
         prefix: &str,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<i64, EtcdError> {
-        let client = self.within(TIMEOUT, self.client(endpoint)).await?;
-        let mut end = prefix.as_bytes().to_vec();
-        // The prefix ends with a slash, and the next byte ends the range.
-        if let Some(last) = end.last_mut() {
-            *last += 1;
+        let client = self.call_with_timeout(REQUEST_TIMEOUT, self.client(endpoint)).await?;
+        let mut range_end = prefix.as_bytes().to_vec();
+        // The prefix ends with a slash, so incrementing its last byte cannot overflow.
+        if let Some(last_byte) = range_end.last_mut() {
+            *last_byte += 1;
         }
-        let mut key = prefix.as_bytes().to_vec();
+
+        let mut start_key = prefix.as_bytes().to_vec();
         let mut revision = 0;
         loop {
             let request = pb::RangeRequest {
-                key: key.clone().into(),
-                range_end: end.clone().into(),
-                limit: PAGE,
+                key: start_key.clone().into(),
+                range_end: range_end.clone().into(),
+                limit: KEYS_PER_PAGE,
                 revision,
                 ..Default::default()
             };
             let mut kv = client.kv();
-            let answer =
-                self.within(TIMEOUT * 5, async { kv.range(request).await.map_err(refused) });
-            let answer = answer.await?.into_inner();
+            let call = async { kv.range(request).await.map_err(EtcdError::Refused) };
+            let response = self.call_with_timeout(REQUEST_TIMEOUT * 5, call).await?.into_inner();
+
+            // Read all later pages at the revision of the first.
             if revision == 0 {
-                revision = answer.header.as_ref().map_or(0, |header| header.revision);
+                revision = response.header.as_ref().map_or(0, |header| header.revision);
             }
-            answer.kvs.iter().for_each(|kv| visit(&kv.key, &kv.value));
-            let Some(last) = answer.kvs.last().filter(|_| answer.more) else { return Ok(revision) };
-            key = last.key.to_vec();
-            key.push(0);
+            for kv in &response.kvs {
+                visit(&kv.key, &kv.value);
+            }
+
+            let Some(last_kv) = response.kvs.last().filter(|_| response.more) else {
+                return Ok(revision);
+            };
+            start_key = last_kv.key.to_vec();
+            start_key.push(0);
         }
     }
 
     /// Removes the history before `revision`, and waits until this member has deleted the rows.
     pub(crate) async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), EtcdError> {
-        self.within(DEFRAGMENT_TIMEOUT, async {
+        self.call_with_timeout(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::CompactionRequest { revision, physical: true };
             loop {
-                match client.kv().compact(request).await.map_err(refused) {
-                    // Leases are renewed every few seconds, so the revision comes.
+                match client.kv().compact(request).await.map_err(EtcdError::Refused) {
+                    // Kubernetes renews Leases every few seconds, so the revision will soon exist.
                     Err(error) if error.is(&errors::FUTURE_REV) => {
-                        tokio::time::sleep(REVISION_RETRY).await;
+                        tokio::time::sleep(FUTURE_REVISION_RETRY_DELAY).await;
                     }
                     result => return result.map(drop),
                 }
@@ -276,10 +300,10 @@ impl Etcd {
 
     /// Defragments the member at `endpoint`, so that its file has no free pages with old values.
     pub(crate) async fn defragment(&self, endpoint: &str) -> Result<(), EtcdError> {
-        self.within(DEFRAGMENT_TIMEOUT, async {
+        self.call_with_timeout(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::DefragmentRequest {};
-            client.maintenance().defragment(request).await.map(drop).map_err(refused)
+            client.maintenance().defragment(request).await.map(drop).map_err(EtcdError::Refused)
         })
         .await
     }

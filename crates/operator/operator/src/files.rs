@@ -1,11 +1,11 @@
-//! Files of the operator's own host: manifests, revision directories, and etcd's data directory.
+//! The files on the operator's host: manifests, revision directories and etcd's data directory.
 //!
-//! A manifest is renamed into place, and its directory gets its final name afterwards. So a
-//! directory always belongs to a revision that was in place or was refused, whatever a crash has
-//! interrupted. Nothing is deleted but markers.
+//! A revision's directory receives its final name only after its manifest has been renamed into
+//! place. So even after a crash, every revision directory belongs to a revision that was either
+//! installed or rejected. Only marker files are ever deleted.
 
 use std::collections::BTreeMap;
-use std::fs::{self};
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -17,21 +17,26 @@ use mainstay_types::DataDir;
 
 use crate::{crash, manifest};
 
-/// Marker of a revision that has been healthy.
+/// Marker file in the directory of a revision that has been healthy.
+// RENAME HEALTHY=HEALTHY_MARKER
 pub(crate) const HEALTHY: &str = "healthy";
-/// Marker of a revision that has failed, with the reason.
-const FAILED: &str = "failed";
-/// File of a revision with the time of the request for which it was installed.
-const REQUESTED: &str = "requested";
-/// Copy of the encryption file in a revision of the API server, which backups contain.
+/// Marker file in the directory of a failed revision. It contains the reason.
+const FAILED_MARKER: &str = "failed";
+/// File in a revision directory that records when the revision's rollout was requested.
+const REQUEST_TIME_FILE: &str = "requested";
+/// Copy of the encryption file in an API server revision, so that backups include the keys.
+// RENAME KEYS=ENCRYPTION_CONFIG_COPY
 pub(crate) const KEYS: &str = "encryption-config.yaml";
-/// Copy of the certificate of the cluster's CA, which tells whose revisions a host has.
-const CA: &str = "ca.crt";
-/// Directory of the scheduled backups, below the root directory.
+/// Copy of the CA certificate, which identifies the cluster that the revisions belong to.
+const CA_COPY_FILE: &str = "ca.crt";
+/// Directory of the scheduled backups, relative to the host's root directory.
+// RENAME BACKUPS=BACKUPS_DIR
 pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
-/// Directory below `/etc/kubernetes` with the manifests that another host's restore has stopped.
+/// Directory under `/etc/kubernetes` to which manifests are moved while another host restores.
+// RENAME STOPPED_FOR_RESTORE=STOPPED_FOR_RESTORE_DIR
 pub(crate) const STOPPED_FOR_RESTORE: &str = "manifests-stopped/for-restore";
-/// Name of a backup's directory: the time in UTC.
+/// `strftime` format of the timestamp in a backup's name. Scheduled backups use UTC.
+// RENAME BACKUP_NAME=BACKUP_TIME_FORMAT
 pub(crate) const BACKUP_NAME: &str = "%Y-%m-%d_%H%M%S";
 
 const ETCD_ENV: &str = "export ETCDCTL_CACERT=\"/etc/kubernetes/pki/etcd/ca.crt\"
@@ -39,8 +44,9 @@ export ETCDCTL_CERT=\"/etc/kubernetes/pki/apiserver-etcd-client.crt\"
 export ETCDCTL_KEY=\"/etc/kubernetes/pki/apiserver-etcd-client.key\"
 ";
 
-/// Files below the root directory of this host.
+/// Access to the files under this host's root directory.
 #[derive(Clone, Debug)]
+// RENAME Files=HostFiles
 pub(crate) struct Files {
     root: PathBuf,
 }
@@ -50,22 +56,28 @@ impl Files {
         Files { root: root.to_owned() }
     }
 
-    /// Returns the path of a file of kubeadm, such as `pki/ca.crt`.
+    /// Resolves a path relative to `/etc/kubernetes`, such as `pki/ca.crt`.
+    // RENAME kubernetes=kubernetes_path
     pub(crate) fn kubernetes(&self, name: &str) -> PathBuf {
         self.root.join("etc/kubernetes").join(name)
     }
 
-    /// Returns the place of a path of the host.
+    /// Resolves an absolute host path against the root directory (`--root`).
+    // RENAME on_host=host_path
     pub(crate) fn on_host(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    /// Stops a component as the runbook does: its manifest moves to where the kubelet ignores it.
+    /// Stops a component as the runbook does, by moving its manifest out of the kubelet's
+    /// directory.
     pub(crate) fn stop_for_restore(&self, component: Component) -> io::Result<()> {
-        let from = self.manifest_path(component);
+        let manifest_path = self.manifest_path(component);
         let directory = self.kubernetes(STOPPED_FOR_RESTORE);
         create_private(&directory)?;
-        optional(fs::rename(&from, directory.join(from.file_name().unwrap_or_default())))?;
+        optional(fs::rename(
+            &manifest_path,
+            directory.join(manifest_path.file_name().unwrap_or_default()),
+        ))?;
         mainstay_env_os::sync_directory(self.kubernetes("manifests"))
     }
 
@@ -73,57 +85,64 @@ impl Files {
         self.kubernetes("manifests").join(format!("{}.yaml", component.name()))
     }
 
-    /// Returns the manifest in place.
+    /// Reads the installed manifest, or returns `None` if there is none.
+    // RENAME manifest=read_manifest
     pub(crate) fn manifest(&self, component: Component) -> io::Result<Option<String>> {
         optional(fs::read_to_string(self.manifest_path(component)))
     }
 
-    /// Returns the time at which the manifest was put in place.
+    /// Returns when the installed manifest was written.
+    // RENAME placed=manifest_mtime
     pub(crate) fn placed(&self, component: Component) -> io::Result<SystemTime> {
         fs::metadata(self.manifest_path(component))?.modified()
     }
 
-    /// Returns the manifest in place, or else that of the newest revision that has not failed.
+    /// Returns the installed manifest, falling back to the newest revision that has not failed.
+    /// Manifests that kubeadm did not generate are skipped.
     pub(crate) fn newest_manifest(&self, component: Component) -> io::Result<Option<String>> {
-        let is_kubeadms = |text: &String| manifest::is_kubeadms(text, component.name());
-        if let Some(text) = self.manifest(component)?.filter(is_kubeadms) {
-            return Ok(Some(text));
+        let is_from_kubeadm = |yaml: &String| manifest::is_kubeadms(yaml, component.name());
+        if let Some(yaml) = self.manifest(component)?.filter(is_from_kubeadm) {
+            return Ok(Some(yaml));
         }
+
         let directories = self.directories(component)?;
         for directory in
-            directories.values().rev().filter(|directory| !directory.join(FAILED).exists())
+            directories.values().rev().filter(|directory| !directory.join(FAILED_MARKER).exists())
         {
-            let text = optional(fs::read_to_string(copy_in(directory, component)))?;
-            if let Some(text) = text.filter(is_kubeadms) {
-                return Ok(Some(text));
+            let yaml = optional(fs::read_to_string(manifest_copy_path(directory, component)))?;
+            if let Some(yaml) = yaml.filter(is_from_kubeadm) {
+                return Ok(Some(yaml));
             }
         }
         Ok(None)
     }
 
-    fn resources(&self) -> PathBuf {
+    fn resources_dir(&self) -> PathBuf {
         self.kubernetes("static-pod-resources")
     }
 
+    // RENAME directory=revision_dir
     fn directory(&self, component: Component, revision: u32) -> PathBuf {
-        self.resources().join(format!("{}-pod-{revision}", component.name()))
+        self.resources_dir().join(format!("{}-pod-{revision}", component.name()))
     }
 
+    // RENAME directories=list_revision_dirs
     fn directories(&self, component: Component) -> io::Result<BTreeMap<u32, PathBuf>> {
         let prefix = format!("{}-pod-", component.name());
-        let mut found = BTreeMap::new();
-        for entry in optional(fs::read_dir(self.resources()))?.into_iter().flatten() {
+        let mut revision_dirs = BTreeMap::new();
+        for entry in optional(fs::read_dir(self.resources_dir()))?.into_iter().flatten() {
             let path = entry?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let revision = name.strip_prefix(&prefix).and_then(|text| text.parse().ok());
             if let Some(revision) = revision {
-                found.insert(revision, path);
+                revision_dirs.insert(revision, path);
             }
         }
-        Ok(found)
+        Ok(revision_dirs)
     }
 
-    /// Returns the file that `cluster-restore.sh` has while it runs, or after it has failed.
+    /// Returns the rollback script of a `cluster-restore.sh` run that is in progress or has failed.
+    // RENAME unfinished_restore=find_unfinished_restore
     pub(crate) fn unfinished_restore(&self) -> io::Result<Option<PathBuf>> {
         let attempts = optional(fs::read_dir(self.kubernetes("manifests-stopped")))?;
         for attempt in attempts.into_iter().flatten() {
@@ -136,363 +155,427 @@ impl Files {
         Ok(None)
     }
 
-    /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another
-    /// cluster. Returns their new directory, if there were any.
+    /// Moves aside the revisions, keys and backups of a previous cluster, which `kubeadm reset`
+    /// does not delete. Returns the directory that now holds the revisions, if anything was moved.
     pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
-        let noted = optional(fs::read_to_string(self.resources().join(CA)))?;
-        let current = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
-        let Some((noted, current)) = noted.zip(current).filter(|(old, new)| old != new) else {
+        let recorded_ca = optional(fs::read_to_string(self.resources_dir().join(CA_COPY_FILE)))?;
+        let current_ca = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
+        let Some((recorded_ca, current_ca)) =
+            recorded_ca.zip(current_ca).filter(|(old, new)| old != new)
+        else {
             return Ok(None);
         };
-        // A rotation has both CAs for a while, and a reset removes all manifests.
+
+        // Distinguish a CA rotation from a reset: during a rotation the file holds both CAs for a
+        // while, and a reset removes all manifests.
         let mut has_revision = false;
         for component in Component::ALL {
             has_revision |=
                 self.manifest(component)?.as_deref().and_then(manifest::revision).is_some();
         }
-        if share_certificate(&noted, &current) || has_revision {
-            return write(&self.resources(), CA, &current).map(|()| None);
+        if have_common_certificate(&recorded_ca, &current_ca) || has_revision {
+            write(&self.resources_dir(), CA_COPY_FILE, &current_ca)?;
+            return Ok(None);
         }
-        let name = format!("former-cluster-{}", Timestamp::now().as_second());
-        // Within their directory, which may be a file system of its own.
-        let backups = self.root.join(BACKUPS);
-        for backup in optional(list_backups(&backups))?.unwrap_or_default() {
-            let aside = backups.join(&name);
-            create_private(&aside)?;
-            fs::rename(&backup, aside.join(backup.file_name().unwrap_or_default()))?;
+
+        let aside_name = format!("former-cluster-{}", Timestamp::now().as_second());
+        // Backups stay within their directory, which may be a separate file system.
+        let backups_dir = self.root.join(BACKUPS);
+        for backup in optional(list_backups(&backups_dir))?.unwrap_or_default() {
+            let aside_dir = backups_dir.join(&aside_name);
+            create_private(&aside_dir)?;
+            fs::rename(&backup, aside_dir.join(backup.file_name().unwrap_or_default()))?;
         }
-        // The keys are in use after a join with a copy of them, or after a change of the CA.
-        let server = self.manifest(Component::ApiServer)?.unwrap_or_default();
-        let are_keys_used = manifest::flag(&server, "encryption-provider-config").is_some();
-        let keys = Some("encryption").filter(|_| !are_keys_used);
-        let aside = self.kubernetes(&name);
-        create_private(&aside)?;
-        // The directory with the noted CA goes last, so that a crash is made good.
-        for directory in keys.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
-            optional(fs::rename(self.kubernetes(directory), aside.join(directory)))?;
+
+        // The keys are still in use if they were copied here for a join, or if only the CA changed.
+        let api_server_manifest = self.manifest(Component::ApiServer)?.unwrap_or_default();
+        let are_keys_used =
+            manifest::flag(&api_server_manifest, "encryption-provider-config").is_some();
+        let keys_dir = (!are_keys_used).then_some("encryption");
+        let aside_dir = self.kubernetes(&aside_name);
+        create_private(&aside_dir)?;
+        // Move the directory with the recorded CA last, so that a crash causes a retry.
+        for directory in keys_dir.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
+            optional(fs::rename(self.kubernetes(directory), aside_dir.join(directory)))?;
         }
-        Ok(Some(aside))
+        Ok(Some(aside_dir))
     }
 
-    /// Gives the operator's own pod the name that the pods of etcd have in OpenShift's runbooks.
-    /// The manifest is shipped with another name, because on OpenShift it would displace the
-    /// member.
+    /// Renames the operator's pod to `etcd`, the name that OpenShift's runbooks expect.
+    /// The manifest ships with a different name, because on OpenShift this one would displace the
+    /// member's pod.
+    // RENAME rename_own_pod=rename_operator_pod
     pub(crate) fn rename_own_pod(&self) -> io::Result<()> {
         let directory = self.kubernetes("manifests");
         let name = "mainstay-operator.yaml";
         let Some(text) = optional(fs::read_to_string(directory.join(name)))? else { return Ok(()) };
-        update(&directory, name, &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"))
+        write_if_changed(
+            &directory,
+            name,
+            &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"),
+        )
     }
 
-    /// Notes when a manifest was first seen to be gone, and returns this time. The note is on the
-    /// disk, because a restore takes the objects back in time.
+    /// Records and returns when the manifest was first found missing. Returns `None` if it exists
+    /// or has no revisions. The time is kept on disk, because a restore rolls back the API objects.
+    // RENAME note_missing=track_missing_manifest
     pub(crate) fn note_missing(&self, component: Component, now: u64) -> io::Result<Option<u64>> {
-        let name = missing_note(component);
-        let path = self.resources().join(&name);
+        let name = missing_marker_name(component);
+        let path = self.resources_dir().join(&name);
         if self.manifest(component)?.is_some() || self.directories(component)?.is_empty() {
-            return optional(fs::remove_file(path)).map(|_| None);
+            optional(fs::remove_file(path))?;
+            return Ok(None);
         }
-        if number_in(&path)?.is_none() {
-            write(&self.resources(), &name, &now.to_string())?;
+
+        if read_number(&path)?.is_none() {
+            write(&self.resources_dir(), &name, &now.to_string())?;
         }
-        number_in(&path)
+        read_number(&path)
     }
 
-    /// Returns names and contents of the files of each component's newest healthy revision.
+    /// Returns the path and contents of each file in every component's newest healthy revision.
     pub(crate) fn resources_to_back_up(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for component in Component::ALL {
             let name = component.name();
             let mut directories = self.directories(component)?.into_iter();
             let (revision, directory) = directories
                 .rfind(|(_, directory)| directory.join(HEALTHY).exists())
                 .ok_or_else(|| io::Error::other(format!("{name} has no healthy revision yet")))?;
-            for file in [&format!("{name}-pod.yaml"), HEALTHY, REQUESTED, KEYS] {
-                let entry = format!("static-pod-resources/{name}-pod-{revision}/{file}");
-                all.extend(optional(fs::read(directory.join(file)))?.map(|bytes| (entry, bytes)));
+            for file in [&format!("{name}-pod.yaml"), HEALTHY, REQUEST_TIME_FILE, KEYS] {
+                let entry_path = format!("static-pod-resources/{name}-pod-{revision}/{file}");
+                if let Some(bytes) = optional(fs::read(directory.join(file)))? {
+                    entries.push((entry_path, bytes));
+                }
             }
         }
-        Ok(all)
+        Ok(entries)
     }
 
-    /// Returns the state of a component's files. The processes are not asked.
+    /// Reads a component's state from its files, without probing its process.
+    // RENAME look=read_state
     pub(crate) fn look(&self, component: Component) -> io::Result<Installed> {
         let directories = self.directories(component)?;
-        let newest = directories.keys().next_back().copied().unwrap_or(0);
-        let text = self.manifest(component)?;
-        let mut state = Installed { newest, ..Installed::default() };
+        let newest_revision = directories.keys().next_back().copied().unwrap_or(0);
+        let yaml = self.manifest(component)?;
+        let mut state = Installed { newest: newest_revision, ..Installed::default() };
         state.requested_at =
-            number_in(&self.directory(component, newest).join(REQUESTED))?.unwrap_or(0);
+            read_number(&self.directory(component, newest_revision).join(REQUEST_TIME_FILE))?
+                .unwrap_or(0);
+
         for (number, directory) in directories.iter().rev() {
             if state.failed.is_none()
-                && let Some(why) = optional(fs::read_to_string(directory.join(FAILED)))?
+                && let Some(reason) = optional(fs::read_to_string(directory.join(FAILED_MARKER)))?
             {
-                (state.failed, state.failure) = (Some(*number), why);
+                state.failed = Some(*number);
+                state.failure = reason;
             }
         }
-        if let Some(text) = &text {
-            let label = manifest::revision(text);
-            state.revision = Some(label.unwrap_or_else(|| adopted(&directories)));
-        }
-        let revision = state.revision;
-        let (Some(text), Some(revision)) = (text, revision) else { return Ok(state) };
+
+        let Some(yaml) = yaml else { return Ok(state) };
+        let revision = manifest::revision(&yaml).unwrap_or_else(|| adopted_revision(&directories));
+        state.revision = Some(revision);
         if let Some(directory) = directories.get(&revision) {
-            let copy = optional(fs::read_to_string(copy_in(directory, component)))?;
-            // The pod that restores etcd must not replace the copy of kubeadm's manifest.
-            state.recorded =
-                copy.as_ref() == Some(&text) || !manifest::is_kubeadms(&text, component.name());
+            let saved_yaml =
+                optional(fs::read_to_string(manifest_copy_path(directory, component)))?;
+            // Treat the restore pod as recorded, so that it never overwrites kubeadm's manifest.
+            state.recorded = saved_yaml.as_ref() == Some(&yaml)
+                || !manifest::is_kubeadms(&yaml, component.name());
             state.proved = directory.join(HEALTHY).exists();
         }
-        let placed = self.placed(component)?;
-        state.age = placed.elapsed().unwrap_or(Duration::ZERO).as_secs();
-        state.former = self.former(component, revision, &text, &directories)?;
+
+        let placed_at = self.placed(component)?;
+        state.age = placed_at.elapsed().unwrap_or(Duration::ZERO).as_secs();
+        state.former = self.former(component, revision, &yaml, &directories)?;
         Ok(state)
     }
 
-    /// Returns the newest older revision that was healthy. The data of another version of etcd may
-    /// have moved on, so its manifest does not come back.
+    /// Returns the newest earlier revision that was healthy and is safe to roll back to.
+    /// etcd never rolls back to a different image, since the current one may have migrated the
+    /// data.
+    // RENAME former=find_rollback_revision
     fn former(
         &self,
         component: Component,
         revision: u32,
-        text: &str,
+        yaml: &str,
         directories: &BTreeMap<u32, PathBuf>,
     ) -> io::Result<Option<u32>> {
         for (number, directory) in directories.range(..revision).rev() {
-            let Some(copy) = optional(fs::read_to_string(copy_in(directory, component)))? else {
+            let Some(saved_yaml) =
+                optional(fs::read_to_string(manifest_copy_path(directory, component)))?
+            else {
                 continue;
             };
-            // With the flags from before it joined, a member without data founds an empty cluster.
-            let has_same = |name| manifest::flag(&copy, name) == manifest::flag(text, name);
-            let fits = component != Component::Etcd
-                || manifest::image(&copy) == manifest::image(text)
-                    && has_same("initial-cluster")
-                    && has_same("initial-cluster-state");
-            // After a restore from before the encryption, only this host would have the keys.
-            let encrypts = |text| manifest::flag(text, "encryption-provider-config").is_some();
-            let adds_encryption = encrypts(&copy) && !encrypts(text);
-            if directory.join(HEALTHY).exists() && fits && !adds_encryption {
+
+            // With its flags from before joining, a member without data bootstraps an empty
+            // cluster.
+            let has_same_flag =
+                |name| manifest::flag(&saved_yaml, name) == manifest::flag(yaml, name);
+            let is_compatible = component != Component::Etcd
+                || manifest::image(&saved_yaml) == manifest::image(yaml)
+                    && has_same_flag("initial-cluster")
+                    && has_same_flag("initial-cluster-state");
+            // After restoring a backup that predates encryption, only this host would have the
+            // keys.
+            let has_encryption =
+                |yaml| manifest::flag(yaml, "encryption-provider-config").is_some();
+            let adds_encryption = has_encryption(&saved_yaml) && !has_encryption(yaml);
+
+            if directory.join(HEALTHY).exists() && is_compatible && !adds_encryption {
                 return Ok(Some(*number));
             }
         }
         Ok(None)
     }
 
-    /// Copies the manifest in place to the directory of its revision. A manifest without a revision
-    /// is kubeadm's and runs already.
+    /// Copies the installed manifest to its revision directory. A manifest without a revision was
+    /// written by kubeadm and is already running, so a new directory for it is marked healthy.
+    // RENAME record=record_revision
     pub(crate) fn record(&self, component: Component, revision: u32) -> io::Result<()> {
-        let Some(text) = self.manifest(component)? else { return Ok(()) };
+        let Some(yaml) = self.manifest(component)? else { return Ok(()) };
         let directory = self.directory(component, revision);
         if !directory.is_dir() {
-            let is_kubeadms = manifest::revision(&text).is_none();
-            let new = self.prepare(component, revision, &text)?;
-            if is_kubeadms {
-                write(&new, HEALTHY, "")?;
+            let is_from_kubeadm = manifest::revision(&yaml).is_none();
+            let staged_dir = self.write_staging_dir(component, revision, &yaml)?;
+            if is_from_kubeadm {
+                write(&staged_dir, HEALTHY, "")?;
             }
-            return self.finish(&new, &directory);
+            return self.commit_staging_dir(&staged_dir, &directory);
         }
-        write(&directory, &format!("{}-pod.yaml", component.name()), &text)
+
+        write(&directory, &format!("{}-pod.yaml", component.name()), &yaml)
     }
 
-    /// Notes that a revision was healthy.
+    /// Records that a revision has been healthy, which makes it eligible for rollbacks and backups.
+    // RENAME prove=mark_healthy
     pub(crate) fn prove(&self, component: Component, revision: u32) -> io::Result<()> {
         let directory = self.directory(component, revision);
-        // A revision without a former one stays in place after its timeout, and may come up late.
-        optional(fs::remove_file(directory.join(FAILED)))?;
+        // With nothing to roll back to, a timed-out revision stays installed and may recover later.
+        optional(fs::remove_file(directory.join(FAILED_MARKER)))?;
         write(&directory, HEALTHY, "")
     }
 
-    /// Notes that a revision has failed, and puts the former one back.
+    /// Marks `revision` as failed, and reinstalls `previous_revision` if there is one.
+    // RENAME revert=revert_revision
     pub(crate) fn revert(
         &self,
         component: Component,
         revision: u32,
-        former: Option<u32>,
-        why: &str,
+        previous_revision: Option<u32>,
+        reason: &str,
     ) -> io::Result<()> {
-        write(&self.directory(component, revision), FAILED, why)?;
-        let Some(former) = former else { return Ok(()) };
-        let copy = fs::read_to_string(copy_in(&self.directory(component, former), component))?;
-        self.place(component, &copy)
+        write(&self.directory(component, revision), FAILED_MARKER, reason)?;
+        let Some(previous_revision) = previous_revision else { return Ok(()) };
+        let saved_yaml = fs::read_to_string(manifest_copy_path(
+            &self.directory(component, previous_revision),
+            component,
+        ))?;
+        self.write_manifest(component, &saved_yaml)
     }
 
-    /// Puts a new revision in place. The kubelet replaces the pod.
+    /// Installs a new revision, which causes the kubelet to replace the pod.
+    // RENAME install=install_revision
     pub(crate) fn install(
         &self,
         component: Component,
         revision: u32,
-        text: &str,
+        yaml: &str,
         requested_at: u64,
     ) -> io::Result<()> {
-        let staged = self.stage(component, revision, text, requested_at)?;
-        self.place_staged(&staged, component, revision, text)
+        let staged_dir = self.stage(component, revision, yaml, requested_at)?;
+        self.place_staged(&staged_dir, component, revision, yaml)
     }
 
-    /// Writes the directory of a new revision, which has no effect yet, and returns it.
+    /// Writes a new revision to a staging directory, where it has no effect yet. Returns the path.
+    // RENAME stage=stage_revision
     pub(crate) fn stage(
         &self,
         component: Component,
         revision: u32,
-        text: &str,
+        yaml: &str,
         requested_at: u64,
     ) -> io::Result<PathBuf> {
-        let staged = self.prepare(component, revision, text)?;
-        // An attempt that a crash has ended may have had another outcome.
-        for marker in [HEALTHY, FAILED] {
-            optional(fs::remove_file(staged.join(marker)))?;
+        let staged_dir = self.write_staging_dir(component, revision, yaml)?;
+        // Remove any marker left by an earlier attempt that crashed.
+        for marker in [HEALTHY, FAILED_MARKER] {
+            optional(fs::remove_file(staged_dir.join(marker)))?;
         }
-        write(&staged, REQUESTED, &requested_at.to_string())?;
-        Ok(staged)
+        write(&staged_dir, REQUEST_TIME_FILE, &requested_at.to_string())?;
+        Ok(staged_dir)
     }
 
-    /// Puts the manifest of a staged revision in place.
+    /// Installs the manifest of a staged revision, and gives its directory the final name.
+    // RENAME place_staged=install_staged
     pub(crate) fn place_staged(
         &self,
-        staged: &Path,
+        staged_dir: &Path,
         component: Component,
         revision: u32,
-        text: &str,
+        yaml: &str,
     ) -> io::Result<()> {
-        self.place(component, text)?;
-        optional(fs::remove_file(self.resources().join(missing_note(component))))?;
-        self.finish(staged, &self.directory(component, revision))
+        self.write_manifest(component, yaml)?;
+        optional(fs::remove_file(self.resources_dir().join(missing_marker_name(component))))?;
+        self.commit_staging_dir(staged_dir, &self.directory(component, revision))
     }
 
-    /// Gives the manifest in place a new revision, which counts as healthy. The pod runs on.
+    /// Assigns a new, healthy revision to the installed manifest without restarting the pod.
+    // RENAME renumber=renumber_revision
     pub(crate) fn renumber(
         &self,
         component: Component,
         revision: u32,
         requested_at: u64,
     ) -> io::Result<()> {
-        let Some(text) = self.manifest(component)? else { return Ok(()) };
-        let text = manifest::with_revision(&text, revision);
-        let staged = self.stage(component, revision, &text, requested_at)?;
-        write(&staged, HEALTHY, "")?;
-        self.place_staged(&staged, component, revision, &text)
+        let Some(yaml) = self.manifest(component)? else { return Ok(()) };
+        let yaml = manifest::with_revision(&yaml, revision);
+        let staged_dir = self.stage(component, revision, &yaml, requested_at)?;
+        write(&staged_dir, HEALTHY, "")?;
+        self.place_staged(&staged_dir, component, revision, &yaml)
     }
 
-    /// Notes a revision as failed that was never put in place.
+    /// Records a revision as failed without ever installing it.
+    // RENAME refuse=reject_revision
     pub(crate) fn refuse(
         &self,
         component: Component,
         revision: u32,
-        text: &str,
+        yaml: &str,
         requested_at: u64,
-        why: &str,
+        reason: &str,
     ) -> io::Result<()> {
-        let staged = self.stage(component, revision, text, requested_at)?;
-        write(&staged, FAILED, why)?;
-        self.finish(&staged, &self.directory(component, revision))
+        let staged_dir = self.stage(component, revision, yaml, requested_at)?;
+        write(&staged_dir, FAILED_MARKER, reason)?;
+        self.commit_staging_dir(&staged_dir, &self.directory(component, revision))
     }
 
-    fn place(&self, component: Component, text: &str) -> io::Result<()> {
-        write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), text)
+    fn write_manifest(&self, component: Component, yaml: &str) -> io::Result<()> {
+        write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), yaml)
     }
 
-    /// Writes the directory of a revision under a name that counts as none. Files of an earlier
-    /// attempt stay, because only they know the request.
-    fn prepare(&self, component: Component, revision: u32, text: &str) -> io::Result<PathBuf> {
-        let new = self.resources().join(format!(".{}-pod-{revision}.new", component.name()));
-        create_private(&new)?;
-        write(&new, &format!("{}-pod.yaml", component.name()), text)?;
+    /// Writes a revision's files to a hidden directory that is not listed as a revision. Files from
+    /// an earlier attempt are kept, because they are the only record of the request time.
+    fn write_staging_dir(
+        &self,
+        component: Component,
+        revision: u32,
+        yaml: &str,
+    ) -> io::Result<PathBuf> {
+        let staged_dir =
+            self.resources_dir().join(format!(".{}-pod-{revision}.new", component.name()));
+        create_private(&staged_dir)?;
+        write(&staged_dir, &format!("{}-pod.yaml", component.name()), yaml)?;
         if component == Component::ApiServer
             && let Some(keys) = self.encryption_file()?
         {
-            write(&new, KEYS, &keys)?;
+            write(&staged_dir, KEYS, &keys)?;
         }
-        Ok(new)
+        Ok(staged_dir)
     }
 
-    fn finish(&self, new: &Path, directory: &Path) -> io::Result<()> {
-        fs::rename(new, directory)?;
-        mainstay_env_os::sync_directory(self.resources())
+    fn commit_staging_dir(&self, staged_dir: &Path, directory: &Path) -> io::Result<()> {
+        fs::rename(staged_dir, directory)?;
+        mainstay_env_os::sync_directory(self.resources_dir())
     }
 
     /// Returns the encryption file of this host's API server.
+    // RENAME encryption_file=read_encryption_file
     pub(crate) fn encryption_file(&self) -> io::Result<Option<String>> {
         optional(fs::read_to_string(self.kubernetes("encryption/config.yaml")))
     }
 
-    /// Writes the encryption file, and copies of it: one that stays, because no key may be lost,
-    /// and one for `cluster-backup.sh`.
+    /// Writes the encryption file, a permanent copy so that no key is ever lost, and the copies in
+    /// the revision directories that `cluster-backup.sh` saves.
     pub(crate) fn write_encryption_file(&self, text: &str, hash: &str) -> io::Result<()> {
         let directory = self.kubernetes("encryption");
         create_private(&directory)?;
-        update(&directory, &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)), text)?;
-        // A backup takes the newest healthy revision.
-        for revision in self.directories(Component::ApiServer)?.values().rev() {
-            update(revision, KEYS, text)?;
-            if revision.join(HEALTHY).exists() {
+        write_if_changed(
+            &directory,
+            &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)),
+            text,
+        )?;
+
+        // Backups use the newest healthy revision, so update that one and all later ones.
+        for revision_dir in self.directories(Component::ApiServer)?.values().rev() {
+            write_if_changed(revision_dir, KEYS, text)?;
+            if revision_dir.join(HEALTHY).exists() {
                 break;
             }
         }
-        update(&directory, "config.yaml", text)
+
+        write_if_changed(&directory, "config.yaml", text)
     }
 
-    /// Notes the cluster's CA, and the paths of the certificates for `cluster-backup.sh`.
+    /// Records the cluster's CA, and writes the certificate paths that `cluster-backup.sh` reads.
+    // RENAME write_for_scripts=write_ca_and_script_env
     pub(crate) fn write_for_scripts(&self) -> io::Result<()> {
-        let directory = self.resources().join("etcd-certs/configmaps/etcd-scripts");
+        let directory = self.resources_dir().join("etcd-certs/configmaps/etcd-scripts");
         create_private(&directory)?;
-        update(&self.resources(), CA, &fs::read_to_string(self.kubernetes("pki/ca.crt"))?)?;
-        update(&directory, "etcd.env", ETCD_ENV)
+        write_if_changed(
+            &self.resources_dir(),
+            CA_COPY_FILE,
+            &fs::read_to_string(self.kubernetes("pki/ca.crt"))?,
+        )?;
+        write_if_changed(&directory, "etcd.env", ETCD_ENV)
     }
 
-    /// Returns whether etcd's data directory has a member.
+    /// Returns whether etcd's data directory contains a `member` directory.
     pub(crate) fn has_data(&self) -> io::Result<bool> {
         DataDir::new(&self.root.join("var/lib/etcd")).member.try_exists()
     }
 
     /// Moves the data of another cluster aside, within etcd's data directory.
     pub(crate) fn set_data_aside(&self) -> io::Result<PathBuf> {
-        let data = self.root.join("var/lib/etcd");
-        let aside = data.join(format!("replaced-{}", Timestamp::now().as_second()));
-        create_private(&aside)?;
-        fs::rename(data.join(DataDir::MEMBER), aside.join(DataDir::MEMBER))?;
-        mainstay_env_os::sync_directory(&data)?;
-        Ok(aside)
+        let data_dir = self.root.join("var/lib/etcd");
+        let aside_dir = data_dir.join(format!("replaced-{}", Timestamp::now().as_second()));
+        create_private(&aside_dir)?;
+        fs::rename(data_dir.join(DataDir::MEMBER), aside_dir.join(DataDir::MEMBER))?;
+        mainstay_env_os::sync_directory(&data_dir)?;
+        Ok(aside_dir)
     }
 }
 
-/// Returns the backups, oldest first. Directories with other names belong to a human.
+/// Lists the scheduled backups, oldest first. Other directories belong to the administrator.
 pub(crate) fn list_backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut backups = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if DateTime::strptime(BACKUP_NAME, entry.file_name().as_encoded_bytes()).is_ok() {
-            found.push(entry.path());
+            backups.push(entry.path());
         }
     }
-    found.sort();
-    Ok(found)
+    backups.sort();
+    Ok(backups)
 }
 
-/// Returns the revision of a manifest that names none, which is kubeadm's: the newest one that has
-/// not failed.
-fn adopted(directories: &BTreeMap<u32, PathBuf>) -> u32 {
-    let newest = directories.iter().rfind(|(_, directory)| !directory.join(FAILED).exists());
-    newest.map_or(1, |(number, _)| *number)
+/// Returns the revision assigned to a manifest that kubeadm wrote, which carries no revision
+/// itself: the newest revision that has not failed, or 1 if there is none.
+fn adopted_revision(directories: &BTreeMap<u32, PathBuf>) -> u32 {
+    let newest_entry =
+        directories.iter().rfind(|(_, directory)| !directory.join(FAILED_MARKER).exists());
+    newest_entry.map_or(1, |(number, _)| *number)
 }
 
-fn missing_note(component: Component) -> String {
+fn missing_marker_name(component: Component) -> String {
     format!("{}-missing", component.name())
 }
 
 /// Returns whether two PEM files have a certificate in common.
-fn share_certificate(one: &str, other: &str) -> bool {
-    let mut bodies = one.split("-----").map(str::trim).filter(|part| !part.contains("CERTIFICATE"));
-    bodies.any(|body| !body.is_empty() && other.contains(body))
+fn have_common_certificate(pem: &str, other_pem: &str) -> bool {
+    let mut bodies = pem.split("-----").map(str::trim).filter(|part| !part.contains("CERTIFICATE"));
+    bodies.any(|body| !body.is_empty() && other_pem.contains(body))
 }
 
-fn number_in(path: &Path) -> io::Result<Option<u64>> {
+fn read_number(path: &Path) -> io::Result<Option<u64>> {
     Ok(optional(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
 }
 
-fn copy_in(directory: &Path, component: Component) -> PathBuf {
+fn manifest_copy_path(directory: &Path, component: Component) -> PathBuf {
     directory.join(format!("{}-pod.yaml", component.name()))
 }
 
-/// Returns `None` in place of the error that a file does not exist.
+/// Converts a `NotFound` error into `Ok(None)`.
+// RENAME optional=none_if_not_found
 pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -501,31 +584,39 @@ pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a directory that only root may enter.
+/// Creates a directory that only its owner can access.
+// RENAME create_private=create_private_dir
 pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
     mainstay_env_os::create_private_directory(directory)
 }
 
-/// Writes a file unless it has this text.
-fn update(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let old = optional(fs::read(directory.join(name)))?;
-    if old.as_deref() == Some(text.as_bytes()) { Ok(()) } else { write(directory, name, text) }
+/// Writes a file unless it already contains `text`.
+fn write_if_changed(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    let old_contents = optional(fs::read(directory.join(name)))?;
+    if old_contents.as_deref() == Some(text.as_bytes()) {
+        Ok(())
+    } else {
+        write(directory, name, text)
+    }
 }
 
+// RENAME write=write_text
 fn write(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let named = |e| io::Error::other(format!("{}: {e}", directory.join(name).display()));
-    write_bytes(directory, name, text.as_bytes()).map_err(named)?;
+    let add_path = |error| io::Error::other(format!("{}: {error}", directory.join(name).display()));
+    write_bytes(directory, name, text.as_bytes()).map_err(add_path)?;
     crash::after((directory, name, text));
     Ok(())
 }
 
-/// Replaces a file in one step. The kubelet ignores names that begin with a dot.
+/// Replaces a file atomically and durably. The temporary name starts with a dot, so that the
+/// kubelet ignores it.
+// RENAME write_bytes=write_atomically
 pub(crate) fn write_bytes(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let new = directory.join(format!(".{name}.new"));
-    let mut file = mainstay_env_os::create_private_file(&new)?;
+    let temp_path = directory.join(format!(".{name}.new"));
+    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&new, directory.join(name))?;
+    fs::rename(&temp_path, directory.join(name))?;
     mainstay_env_os::sync_directory(directory)
 }
 
@@ -533,20 +624,20 @@ pub(crate) fn write_bytes(directory: &Path, name: &str, bytes: &[u8]) -> io::Res
 mod tests {
     use super::*;
 
-    const ETCD: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
+    const ETCD_MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
-    /// Host of kubeadm in a directory of its own.
-    fn host(name: &str) -> (PathBuf, Files) {
+    /// Creates a temporary root directory with kubeadm's etcd manifest and a data directory.
+    fn create_kubeadm_host(name: &str) -> (PathBuf, Files) {
         let root = mainstay_testing::temp_path(name);
         fs::create_dir_all(root.join("etc/kubernetes/manifests")).unwrap();
         fs::create_dir_all(root.join("var/lib/etcd/member")).unwrap();
         let files = Files::new(&root);
-        fs::write(files.manifest_path(Component::Etcd), ETCD).unwrap();
+        fs::write(files.manifest_path(Component::Etcd), ETCD_MANIFEST).unwrap();
         (root, files)
     }
 
     #[test]
-    fn unreadable_directories_are_errors_rather_than_absent() {
+    fn host_file_checks_fail_on_unreadable_directories() {
         let root = tempfile::tempdir().unwrap();
         for name in ["etc", "var"] {
             std::os::unix::fs::symlink(name, root.path().join(name)).unwrap();
@@ -558,21 +649,22 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_comes_fails_and_goes_back_to_kubeadms_text() {
-        let (root, files) = host("revisions");
+    fn revert_of_failed_revision_restores_kubeadm_manifest() {
+        let (root, files) = create_kubeadm_host("revisions");
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.recorded), (Some(1), 0, false));
+
         files.record(Component::Etcd, 1).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert!(state.recorded && state.proved && state.newest == 1, "{state:?}");
 
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2), 7).unwrap();
+        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.former), (Some(2), 2, Some(1)));
         assert!(state.recorded && !state.proved, "{state:?}");
 
         files.revert(Component::Etcd, 2, Some(1), "no start").unwrap();
-        assert_eq!(files.manifest(Component::Etcd).unwrap().as_deref(), Some(ETCD));
+        assert_eq!(files.manifest(Component::Etcd).unwrap().as_deref(), Some(ETCD_MANIFEST));
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.failed), (Some(1), Some(2)));
         assert_eq!((state.failure.as_str(), state.proved), ("no start", true));
@@ -580,28 +672,32 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_revision_does_not_bring_old_keys_back() {
-        let (root, files) = host("old-keys");
+    fn rollback_never_selects_revision_that_reenables_encryption() {
+        let (root, files) = create_kubeadm_host("old-keys");
         let component = Component::ApiServer;
-        let old = manifest::with_flag(ETCD, "encryption-provider-config", "/config.yaml");
-        files.place(component, &old).unwrap();
+        let manifest_with_keys =
+            manifest::with_flag(ETCD_MANIFEST, "encryption-provider-config", "/config.yaml");
+        files.write_manifest(component, &manifest_with_keys).unwrap();
         files.record(component, 1).unwrap();
-        files.install(component, 2, &manifest::with_revision(&old, 2), 7).unwrap();
+
+        files.install(component, 2, &manifest::with_revision(&manifest_with_keys, 2), 7).unwrap();
         assert_eq!(files.look(component).unwrap().former, Some(1));
-        files.install(component, 3, &manifest::with_revision(ETCD, 3), 8).unwrap();
+
+        files.install(component, 3, &manifest::with_revision(ETCD_MANIFEST, 3), 8).unwrap();
         assert_eq!(files.look(component).unwrap().former, None);
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn a_crash_between_manifest_and_directory_is_made_good() {
-        let (root, files) = host("crash");
+    fn record_revision_recovers_from_crash_after_manifest_write() {
+        let (root, files) = create_kubeadm_host("crash");
         files.record(Component::Etcd, 1).unwrap();
-        let text = manifest::with_revision(ETCD, 2);
-        files.prepare(Component::Etcd, 2, &text).unwrap();
-        files.place(Component::Etcd, &text).unwrap();
+        let yaml = manifest::with_revision(ETCD_MANIFEST, 2);
+        files.write_staging_dir(Component::Etcd, 2, &yaml).unwrap();
+        files.write_manifest(Component::Etcd, &yaml).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.recorded), (Some(2), 1, false));
+
         files.record(Component::Etcd, 2).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert!(state.recorded && !state.proved && state.newest == 2, "{state:?}");
@@ -609,58 +705,68 @@ mod tests {
     }
 
     #[test]
-    fn kubeadms_new_text_is_adopted_and_a_restoring_pod_is_not() {
-        let (root, files) = host("adopted");
+    fn upgraded_kubeadm_manifest_is_recorded_but_restore_pod_is_not() {
+        let (root, files) = create_kubeadm_host("adopted");
         files.record(Component::Etcd, 1).unwrap();
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2), 7).unwrap();
+        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7).unwrap();
         files.prove(Component::Etcd, 2).unwrap();
-        let upgraded = ETCD.replace("image: localhost", "image: upgraded");
-        files.place(Component::Etcd, &upgraded).unwrap();
+
+        let upgraded_manifest = ETCD_MANIFEST.replace("image: localhost", "image: upgraded");
+        files.write_manifest(Component::Etcd, &upgraded_manifest).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.recorded, state.proved), (Some(2), false, true));
         files.record(Component::Etcd, 2).unwrap();
 
-        let pod = include_str!("../../../../deploy/restore-etcd-pod.yaml");
-        files.place(Component::Etcd, pod).unwrap();
+        let restore_pod = include_str!("../../../../deploy/restore-etcd-pod.yaml");
+        files.write_manifest(Component::Etcd, restore_pod).unwrap();
         assert!(files.look(Component::Etcd).unwrap().recorded);
-        assert_eq!(files.newest_manifest(Component::Etcd).unwrap().as_deref(), Some(&*upgraded));
+        assert_eq!(
+            files.newest_manifest(Component::Etcd).unwrap().as_deref(),
+            Some(&*upgraded_manifest)
+        );
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn a_joining_member_never_goes_back_to_the_flags_of_a_new_cluster() {
-        let (root, files) = host("joining");
+    fn joining_member_never_rolls_back_to_bootstrap_flags() {
+        let (root, files) = create_kubeadm_host("joining");
         files.record(Component::Etcd, 1).unwrap();
         fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
         assert_eq!(files.note_missing(Component::Etcd, 5).unwrap(), Some(5));
         assert_eq!(files.note_missing(Component::Etcd, 6).unwrap(), Some(5));
-        let text = manifest::with_flag(ETCD, "initial-cluster-state", "existing");
-        files.install(Component::Etcd, 2, &manifest::with_revision(&text, 2), 7).unwrap();
+
+        let yaml = manifest::with_flag(ETCD_MANIFEST, "initial-cluster-state", "existing");
+        files.install(Component::Etcd, 2, &manifest::with_revision(&yaml, 2), 7).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.former, state.requested_at), (None, 7));
+
         fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
         assert_eq!(files.note_missing(Component::Etcd, 8).unwrap(), Some(8));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn a_refused_revision_and_a_renumbered_one_leave_the_pod_alone() {
-        let (root, files) = host("no-restart");
+    fn rejected_and_renumbered_revisions_leave_pod_unchanged() {
+        let (root, files) = create_kubeadm_host("no-restart");
         files.record(Component::Etcd, 1).unwrap();
         files.refuse(Component::Etcd, 2, "wrong", 7, "no such flag").unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.failed, state.proved), (Some(1), Some(2), true));
+
         files.renumber(Component::Etcd, 3, 8).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.proved, state.requested_at), (Some(3), true, 8));
-        assert!(manifest::is_same_pod(&files.manifest(Component::Etcd).unwrap().unwrap(), ETCD));
+        assert!(manifest::is_same_pod(
+            &files.manifest(Component::Etcd).unwrap().unwrap(),
+            ETCD_MANIFEST
+        ));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn files_of_a_former_cluster_go_aside_but_keys_in_use_stay() {
+    fn former_cluster_files_are_set_aside_except_keys_in_use() {
         for are_keys_used in [false, true] {
-            let (root, files) = host("reset");
+            let (root, files) = create_kubeadm_host("reset");
             let backup = root.join(BACKUPS).join("2026-01-01_000000");
             for directory in [&backup, &files.kubernetes("pki")] {
                 fs::create_dir_all(directory).unwrap();
@@ -669,18 +775,24 @@ mod tests {
             files.write_for_scripts().unwrap();
             files.record(Component::Etcd, 3).unwrap();
             files.write_encryption_file("keys", "1111").unwrap();
-            for rotation in ["first", "first-----END CERTIFICATE-----next", "next"] {
-                fs::write(files.kubernetes("pki/ca.crt"), rotation).unwrap();
-                assert_eq!(files.set_former_cluster_aside().unwrap(), None, "{rotation}");
+
+            // A CA rotation must not be mistaken for a new cluster.
+            for ca_pem in ["first", "first-----END CERTIFICATE-----next", "next"] {
+                fs::write(files.kubernetes("pki/ca.crt"), ca_pem).unwrap();
+                assert_eq!(files.set_former_cluster_aside().unwrap(), None, "{ca_pem}");
             }
 
             fs::write(files.kubernetes("pki/ca.crt"), "second").unwrap();
             if are_keys_used {
-                let text = manifest::with_flag(ETCD, "encryption-provider-config", "/config.yaml");
-                files.place(Component::ApiServer, &text).unwrap();
+                let yaml = manifest::with_flag(
+                    ETCD_MANIFEST,
+                    "encryption-provider-config",
+                    "/config.yaml",
+                );
+                files.write_manifest(Component::ApiServer, &yaml).unwrap();
             }
-            let aside = files.set_former_cluster_aside().unwrap().unwrap();
-            assert!(aside.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists());
+            let aside_dir = files.set_former_cluster_aside().unwrap().unwrap();
+            assert!(aside_dir.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists());
             assert_eq!(files.look(Component::Etcd).unwrap().newest, 0);
             assert_eq!(files.encryption_file().unwrap().is_some(), are_keys_used);
             assert_eq!(files.set_former_cluster_aside().unwrap(), None);
@@ -689,15 +801,23 @@ mod tests {
     }
 
     #[test]
-    fn data_is_moved_and_keys_are_kept() {
-        let (root, files) = host("data");
-        let aside = files.set_data_aside().unwrap();
-        assert!(aside.join("member").is_dir() && !files.has_data().unwrap());
+    fn set_data_aside_moves_member_directory() {
+        let (root, files) = create_kubeadm_host("data");
+        let aside_dir = files.set_data_aside().unwrap();
+        assert!(aside_dir.join("member").is_dir() && !files.has_data().unwrap());
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn write_encryption_file_keeps_copy_of_old_keys() {
+        let (root, files) = create_kubeadm_host("key-copies");
         files.write_encryption_file("first", "1111").unwrap();
         files.write_encryption_file("second", "2222").unwrap();
+
         assert_eq!(files.encryption_file().unwrap().as_deref(), Some("second"));
-        let first = fs::read_to_string(files.kubernetes("encryption/config-1111.yaml")).unwrap();
-        assert_eq!(first, "first");
+        let first_copy =
+            fs::read_to_string(files.kubernetes("encryption/config-1111.yaml")).unwrap();
+        assert_eq!(first_copy, "first");
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Command line of the program.
+//! The command line of `mainstay-operator`. Doc comments on the clap types are the `--help` text.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,6 +15,7 @@ use crate::supervisor;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mainstay-operator", version, args_override_self = true)]
 #[command(args_conflicts_with_subcommands = true)]
+// RENAME Flags=OperatorArgs
 pub(crate) struct Flags {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -42,6 +43,7 @@ pub(crate) struct Flags {
 }
 
 #[derive(Clone, Debug, Subcommand)]
+// RENAME Command=OperatorCommand
 pub(crate) enum Command {
     /// Print the operator's CustomResourceDefinitions.
     Crds,
@@ -75,12 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_a_unit() {
-        let parse = |text: &str| Flags::try_parse_from(["operator", text]);
+    fn duration_flags_require_unit_and_reject_overflow() {
+        let parse = |arg: &str| Flags::try_parse_from(["operator", arg]);
         assert_eq!(parse("--rotation=2h").unwrap().periods().rotation, 7200);
         assert_eq!(parse("--interval=200ms").unwrap().interval(), Duration::from_millis(200));
-        for wrong in ["--settle=30", "--rotation=99999999999999999h", "--nothing=1"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid_arg in ["--settle=30", "--rotation=99999999999999999h", "--nothing=1"] {
+            assert!(parse(invalid_arg).is_err(), "{invalid_arg}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Keys that encrypt resources in etcd, and the file from which API servers read them.
 //!
-//! A key never travels. Each control plane host derives it from `pki/sa.key`, which all of them
-//! share, and from a random salt in the status of `KubeAPIServer`. So neither objects nor snapshots
-//! of etcd have key material.
+//! Keys are never transmitted. Each control plane host derives them from `pki/sa.key`, which all
+//! hosts share, and a random salt in the status of `KubeAPIServer`. As a result, neither Kubernetes
+//! objects nor etcd snapshots contain key material.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,14 +17,15 @@ use serde_json::Value;
 
 use crate::kinds::{cipher_name, cipher_named, encrypted_resources};
 
-/// Purpose of the derived bytes, so that other uses of `sa.key` never meet them.
-const PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
-const ARCHIVE: &[u8] = b"mainstay operator: encryption of the archive";
-const LEASES: &[u8] = b"mainstay operator: signature of Leases";
-const CHECK: &[u8] = b"mainstay operator: check of sa.key";
+// HKDF `info` strings. They keep the keys derived for different purposes independent.
+const RESOURCE_KEY_PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
+const ARCHIVE_KEY_PURPOSE: &[u8] = b"mainstay operator: encryption of the archive";
+const LEASE_KEY_PURPOSE: &[u8] = b"mainstay operator: signature of Leases";
+const FINGERPRINT_PURPOSE: &[u8] = b"mainstay operator: check of sa.key";
 
-/// Reason why this host has no encryption file.
+/// A failure to derive a key or to build the encryption file.
 #[derive(Debug, thiserror::Error)]
+// RENAME KeyError=KeyDerivationError
 pub(crate) enum KeyError {
     #[error("status.encryption of kubeapiserver is damaged: {0}")]
     Status(serde_json::Error),
@@ -33,7 +34,7 @@ pub(crate) enum KeyError {
     #[error("{path}: {1}", path = .0.display())]
     SaKey(PathBuf, rustls_pki_types::pem::Error),
     #[error("{} differs from that of other hosts", .0.display())]
-    OtherSaKey(PathBuf),
+    SaKeyMismatch(PathBuf),
     #[error("no key can be derived")]
     Derivation(#[from] aws_lc_rs::error::Unspecified),
 }
@@ -42,70 +43,87 @@ pub(crate) enum KeyError {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Encryption {
     pub(crate) keyring: Keyring,
-    /// Salts of all keys that were ever made, by the number of the key.
+    /// The salt of every key ever created, by key number.
     pub(crate) salts: BTreeMap<u32, Salt>,
 }
 
-/// Salt of a key.
+/// The public values from which a host derives one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Salt {
-    /// Random bytes in hexadecimal digits.
+    /// Random bytes, hex-encoded.
     salt: String,
-    /// Value that shows whether a host has the same `sa.key`.
+    /// A fingerprint with which a host verifies that it has the same `sa.key` as the key's creator.
     check: String,
 }
 
 impl Encryption {
-    /// Reads the field, if the object has one.
+    /// Parses `status.encryption`. A missing field yields an empty keyring.
     ///
     /// # Errors
-    /// The field has another form. Then no file may be written.
+    /// Fails if the field is malformed, in which case no encryption file may be written.
+    // RENAME read=from_status
     pub(crate) fn read(field: Option<&Value>) -> Result<Encryption, KeyError> {
         field.map_or(Ok(Encryption::default()), Encryption::deserialize).map_err(KeyError::Status)
     }
 
-    /// Returns the field with another keyring. A new key gets its salt.
+    /// Returns a copy with the given keyring, and generates a salt if the keyring has a new key.
     ///
     /// # Errors
-    /// `sa.key` cannot be read.
-    pub(crate) fn with(&self, keyring: Keyring, sa_key: &Path) -> Result<Encryption, KeyError> {
-        let mut next = Encryption { keyring, salts: self.salts.clone() };
-        if next.keyring.newest > self.keyring.newest {
+    /// Fails if `sa.key` cannot be read.
+    // RENAME with=with_keyring
+    pub(crate) fn with(
+        &self,
+        keyring: Keyring,
+        sa_key_path: &Path,
+    ) -> Result<Encryption, KeyError> {
+        let mut encryption = Encryption { keyring, salts: self.salts.clone() };
+        if encryption.keyring.newest > self.keyring.newest {
             let mut salt = [0; 32];
             rand::fill(&mut salt)?;
-            let check = hex::encode(&derive(&secret(sa_key)?, &salt, CHECK)?[..8]);
-            next.salts.insert(next.keyring.newest, Salt { salt: hex::encode(salt), check });
+            let fingerprint =
+                hex::encode(&derive(&secret(sa_key_path)?, &salt, FINGERPRINT_PURPOSE)?[..8]);
+            encryption.salts.insert(
+                encryption.keyring.newest,
+                Salt { salt: hex::encode(salt), check: fingerprint },
+            );
         }
-        Ok(next)
+        Ok(encryption)
     }
 
-    /// Returns the encryption file of this host's API server, and its hash as API servers show it.
+    /// Returns the text of the encryption file, and its SHA-256 as API servers report it.
     ///
     /// # Errors
-    /// `sa.key` cannot be read, or differs from that of the host that made a key.
-    pub(crate) fn file(&self, sa_key: &Path) -> Result<(String, String), KeyError> {
+    /// Fails if `sa.key` cannot be read, or is not the one from which the keys were first derived.
+    // RENAME file=render_file
+    pub(crate) fn file(&self, sa_key_path: &Path) -> Result<(String, String), KeyError> {
         let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
                         resources:\n- resources:\n"
             .to_owned();
-        encrypted_resources().for_each(|resource| text += &format!("  - {resource}\n"));
+        for resource in encrypted_resources() {
+            text += &format!("  - {resource}\n");
+        }
+
         text += "  providers:\n";
         for provider in &self.keyring.file {
             let Provider::Key(number, cipher) = provider else {
                 text += "  - identity: {}\n";
                 continue;
             };
+
             let salt = self.salts.get(number).ok_or(KeyError::Salt(*number))?;
-            let secret = secret(sa_key)?;
-            let bytes = hex::decode(&salt.salt).map_err(|_| KeyError::Salt(*number))?;
-            if hex::encode(&derive(&secret, &bytes, CHECK)?[..8]) != salt.check {
-                return Err(KeyError::OtherSaKey(sa_key.to_owned()));
+            let secret = secret(sa_key_path)?;
+            let salt_bytes = hex::decode(&salt.salt).map_err(|_| KeyError::Salt(*number))?;
+            if hex::encode(&derive(&secret, &salt_bytes, FINGERPRINT_PURPOSE)?[..8]) != salt.check {
+                return Err(KeyError::SaKeyMismatch(sa_key_path.to_owned()));
             }
-            let key = base64::encode(&derive(&secret, &bytes, PURPOSE)?);
+
+            let key = base64::encode(&derive(&secret, &salt_bytes, RESOURCE_KEY_PURPOSE)?);
             let cipher = cipher_name(*cipher);
             text += &format!(
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
             );
         }
+
         let hash = hex::encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
         Ok((text, hash))
     }
@@ -114,42 +132,47 @@ impl Encryption {
 /// Returns the name of the archive's key, and its secret in base64. The name depends on `sa.key`.
 ///
 /// # Errors
-/// `sa.key` cannot be read.
-pub(crate) fn of_archive(sa_key: &Path) -> Result<(String, String), KeyError> {
-    // Without a salt, because a restore has nothing but `pki`.
-    let secret = secret(sa_key)?;
-    let name = format!("sa-key-{}", hex::encode(&derive(&secret, &[], CHECK)?[..4]));
-    Ok((name, base64::encode(&derive(&secret, &[], ARCHIVE)?)))
+/// Fails if `sa.key` cannot be read.
+// RENAME of_archive=derive_archive_key
+pub(crate) fn of_archive(sa_key_path: &Path) -> Result<(String, String), KeyError> {
+    // No salt is used, because a restore must derive the key from the `pki` directory alone.
+    let secret = secret(sa_key_path)?;
+    let name = format!("sa-key-{}", hex::encode(&derive(&secret, &[], FINGERPRINT_PURPOSE)?[..4]));
+    Ok((name, base64::encode(&derive(&secret, &[], ARCHIVE_KEY_PURPOSE)?)))
 }
 
 /// Returns the key with which the operators sign their Leases.
 ///
 /// # Errors
-/// `sa.key` cannot be read.
-pub(crate) fn of_leases(sa_key: &Path) -> Result<hmac::Key, KeyError> {
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &derive(&secret(sa_key)?, &[], LEASES)?))
+/// Fails if `sa.key` cannot be read.
+// RENAME of_leases=derive_lease_key
+pub(crate) fn of_leases(sa_key_path: &Path) -> Result<hmac::Key, KeyError> {
+    Ok(hmac::Key::new(hmac::HMAC_SHA256, &derive(&secret(sa_key_path)?, &[], LEASE_KEY_PURPOSE)?))
 }
 
-/// Returns the form of a stored value. Keys that the operator did not make have number 0.
+/// Returns the provider that wrote a stored value, based on its `k8s:enc:CIPHER:v1:NAME:` prefix.
+/// A key whose name is not a number was not created by the operator, and is given number 0.
+// RENAME form=detect_provider
 pub(crate) fn form(value: &[u8]) -> Provider {
-    let Some(rest) = value.strip_prefix(b"k8s:enc:") else { return Provider::Identity };
-    let head = String::from_utf8_lossy(&rest[..rest.len().min(64)]).into_owned();
-    let mut parts = head.split(':');
+    let Some(envelope) = value.strip_prefix(b"k8s:enc:") else { return Provider::Identity };
+    let header = String::from_utf8_lossy(&envelope[..envelope.len().min(64)]).into_owned();
+    let mut parts = header.split(':');
     let cipher = parts.next().and_then(cipher_named).unwrap_or(Cipher::AesCbc);
     let number = parts.nth(1).and_then(|number| number.parse().ok()).unwrap_or(0);
     Provider::Key(number, cipher)
 }
 
-fn secret(sa_key: &Path) -> Result<PrivateKeyDer<'static>, KeyError> {
-    PrivateKeyDer::from_pem_file(sa_key).map_err(|error| KeyError::SaKey(sa_key.to_owned(), error))
+// RENAME secret=read_sa_key
+fn secret(sa_key_path: &Path) -> Result<PrivateKeyDer<'static>, KeyError> {
+    PrivateKeyDer::from_pem_file(sa_key_path)
+        .map_err(|error| KeyError::SaKey(sa_key_path.to_owned(), error))
 }
 
+// RENAME derive=derive_key
 fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8; 32], KeyError> {
+    let pseudorandom_key = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.secret_der());
     let mut key = [0; 32];
-    let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.secret_der());
-    let purpose = [purpose];
-    let expanded = extracted.expand(&purpose, hkdf::HKDF_SHA256);
-    expanded.and_then(|bytes| bytes.fill(&mut key))?;
+    pseudorandom_key.expand(&[purpose], hkdf::HKDF_SHA256)?.fill(&mut key)?;
     Ok(key)
 }
 
@@ -157,29 +180,31 @@ fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8
 mod tests {
     use super::*;
 
-    fn sa_key(directory: &Path) -> std::path::PathBuf {
+    fn write_sa_key(directory: &Path) -> PathBuf {
         let path = directory.join("sa.key");
-        // Any bytes are good for the derivation.
+        // The derivation accepts arbitrary bytes, so this need not be a valid private key.
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgc=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&path, pem).unwrap();
         path
     }
 
     #[test]
-    fn hosts_derive_the_same_file_and_objects_have_no_key() {
+    fn encryption_file_is_derived_from_sa_key_and_status_has_no_secret() {
         let directory = tempfile::tempdir().unwrap();
-        let sa_key = sa_key(directory.path());
+        let sa_key = write_sa_key(directory.path());
         let key = Provider::Key(1, Cipher::AesCbc);
-        let file = vec![key, Provider::Identity];
-        let keyring = Keyring { file, newest: 1, ..Keyring::default() };
+        let providers = vec![key, Provider::Identity];
+        let keyring = Keyring { file: providers, newest: 1, ..Keyring::default() };
         let encryption = Encryption::default().with(keyring, &sa_key).unwrap();
+
         let (text, hash) = encryption.file(&sa_key).unwrap();
         assert_eq!(encryption.file(&sa_key).unwrap(), (text.clone(), hash));
         let secret = text.lines().find_map(|line| line.trim().strip_prefix("secret: ")).unwrap();
         assert_eq!(secret.len(), 44);
-        let object = serde_json::json!(encryption);
-        assert!(!object.to_string().contains(secret));
-        assert_eq!(Encryption::read(Some(&object)).unwrap(), encryption);
+
+        let status_json = serde_json::json!(encryption);
+        assert!(!status_json.to_string().contains(secret));
+        assert_eq!(Encryption::read(Some(&status_json)).unwrap(), encryption);
 
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgg=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&sa_key, pem).unwrap();
@@ -187,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn values_name_their_key() {
+    fn detect_provider_parses_cipher_and_key_number() {
         assert_eq!(form(b"k8s:enc:aescbc:v1:12:\x00\xff"), Provider::Key(12, Cipher::AesCbc));
         assert_eq!(form(b"k8s\x00..."), Provider::Identity);
         assert_eq!(form(b"k8s:enc:kms:v2:x:"), Provider::Key(0, Cipher::AesCbc));

@@ -1,7 +1,7 @@
-//! Kinds of the operator. Each has one object, `cluster`.
+//! The operator's custom resources. Each kind has a single object, named `cluster`.
 //!
-//! Five kinds have the same fields, and are read as an [`Operand`]. Doc comments of fields are the
-//! texts of `kubectl explain`.
+//! Five kinds share the same fields, and are read as an [`Operand`]. Doc comments on types that
+//! derive `JsonSchema` become part of the CRDs, and are shown by `kubectl explain`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,31 +17,35 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// API group of all kinds.
+// RENAME GROUP=API_GROUP
 pub(crate) const GROUP: &str = "mainstay.internal";
 /// Namespace of the operator's pods and Leases, as on OpenShift.
 pub(crate) const NAMESPACE: &str = "openshift-etcd";
 /// Name of the only object of each kind.
+// RENAME CLUSTER=SINGLETON_NAME
 pub(crate) const CLUSTER: &str = "cluster";
 
 /// A kind whose object is an [`Operand`].
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Kind=OperandKind
 pub(crate) struct Kind {
     pub(crate) name: &'static str,
     pub(crate) component: Option<Component>,
-    /// Resources that are encrypted, in the words of the condition `Encrypted`.
+    /// The resources that are encrypted, comma-separated as in the `Encrypted` condition.
+    // RENAME encrypted=encrypted_resources
     pub(crate) encrypted: Option<&'static str>,
 }
 
-pub(crate) const ETCD: Kind = Kind::of("Etcd", Component::Etcd);
+pub(crate) const ETCD: Kind = Kind::for_component("Etcd", Component::Etcd);
 pub(crate) const KUBE_API_SERVER: Kind = Kind {
     encrypted: Some("secrets, configmaps"),
-    ..Kind::of("KubeAPIServer", Component::ApiServer)
+    ..Kind::for_component("KubeAPIServer", Component::ApiServer)
 };
 pub(crate) const KINDS: [Kind; 5] = [
     ETCD,
     KUBE_API_SERVER,
-    Kind::of("KubeControllerManager", Component::ControllerManager),
-    Kind::of("KubeScheduler", Component::Scheduler),
+    Kind::for_component("KubeControllerManager", Component::ControllerManager),
+    Kind::for_component("KubeScheduler", Component::Scheduler),
     Kind {
         name: "OpenShiftAPIServer",
         component: None,
@@ -52,7 +56,8 @@ pub(crate) const KINDS: [Kind; 5] = [
     },
 ];
 
-/// Flags of etcd that `spec.arguments` refuses. A new, empty cluster would pass as healthy.
+/// etcd flags that are forbidden in `spec.arguments`. They could start a new, empty cluster, which
+/// would pass the health check.
 const CLUSTER_IDENTITY_FLAGS: [&str; 7] = [
     "config-file",
     "data-dir",
@@ -68,12 +73,12 @@ pub(crate) fn encrypted_resources() -> impl Iterator<Item = &'static str> {
     KINDS.iter().filter_map(|kind| kind.encrypted).flat_map(|names| names.split(", "))
 }
 
-/// Returns the definitions of all kinds.
+/// Returns the CRDs of all kinds.
 pub(crate) fn definitions() -> Vec<CustomResourceDefinition> {
     KINDS.iter().map(Kind::definition).chain([ApiServer::crd()]).collect()
 }
 
-/// The object of a component.
+/// The custom resource that holds a control plane component's desired and observed state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Operand {
@@ -114,6 +119,7 @@ pub(crate) struct OperandSpec {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+// RENAME Archive=ArchiveSpec
 pub(crate) struct Archive {
     /// s3://, gs://, az://, or file:///var/lib/etcd-archive or one of its subdirectories.
     #[schemars(
@@ -129,18 +135,18 @@ pub(crate) struct Archive {
     pub(crate) verify_every: Option<String>,
 }
 
-/// The file with the settings of the store, in the only directory that kubeadm mounts for etcd.
+/// The archive store's settings file. It is in the only config directory kubeadm mounts for etcd.
 pub(crate) const ARCHIVE_CONFIG: &str = "/etc/kubernetes/pki/etcd/archive.env";
-/// The volume for an archive in a directory. `kubeadm reset` empties the data directory.
+/// The volume for a `file:` archive. The data directory is unsuitable: `kubeadm reset` empties it.
 pub(crate) const ARCHIVE_VOLUME: &str = "/var/lib/etcd-archive";
-/// The key file of the archive.
+/// The file that holds the archive's encryption keys.
 pub(crate) const ARCHIVE_KEYS: &str = "/etc/kubernetes/pki/etcd/archive-keys.yaml";
-/// The flags that `spec.archive` stands for.
+/// The etcd flags that the operator derives from `spec.archive`.
 pub(crate) const ARCHIVE_FLAGS: [&str; 4] =
     ["archive-url", "archive-retention", "archive-config", "archive-keys"];
 
 impl OperandSpec {
-    /// Returns names and values of the flags of `archive`.
+    /// Returns the etcd flags for `spec.archive` as `(name, value)` pairs, or none if it is unset.
     pub(crate) fn archive_flags(&self) -> Vec<(&'static str, &str)> {
         let Some(Archive { url, retention, .. }) = &self.archive else { return Vec::new() };
         let values = [url, retention.as_deref().unwrap_or("168h"), ARCHIVE_CONFIG, ARCHIVE_KEYS];
@@ -156,6 +162,7 @@ pub(crate) enum ManagementState {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+// RENAME Backup=BackupSpec
 pub(crate) struct Backup {
     /// Interval between backups, such as 24h.
     #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
@@ -207,6 +214,28 @@ pub(crate) struct OperandStatus {
     unknown: BTreeMap<String, Value>,
 }
 
+/// The status, reason and message to set on a [`Condition`].
+#[derive(Clone, Copy)]
+pub(crate) struct ConditionState<'a> {
+    is_true: bool,
+    reason: &'a str,
+    message: &'a str,
+}
+
+impl<'a> ConditionState<'a> {
+    /// The state of a condition such as `Degraded` while there is no problem.
+    pub(crate) const AS_EXPECTED: Self = Self::new(false, "AsExpected", "");
+
+    pub(crate) const fn new(is_true: bool, reason: &'a str, message: &'a str) -> Self {
+        Self { is_true, reason, message }
+    }
+
+    /// Returns a true condition, or [`Self::AS_EXPECTED`] if `message` is empty.
+    pub(crate) fn from_problem(reason: &'a str, message: &'a str) -> Self {
+        if message.is_empty() { Self::AS_EXPECTED } else { Self::new(true, reason, message) }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Condition {
@@ -221,6 +250,7 @@ pub(crate) struct Condition {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+// RENAME Node=NodeRevisionStatus
 pub(crate) struct Node {
     node_name: String,
     #[schemars(with = "Option<i32>")]
@@ -254,7 +284,9 @@ struct EncryptionSpec {
 }
 
 impl ApiServer {
-    /// Returns the object that the operator creates. A deletion is no request to decrypt.
+    /// Returns a new object with the cipher currently in use, so that deleting the object does not
+    /// trigger decryption.
+    // RENAME with_cipher_of=from_keyring
     pub(crate) fn with_cipher_of(keyring: &Keyring) -> ApiServer {
         let cipher = match keyring.file.first() {
             Some(Provider::Key(_, cipher)) => cipher_name(*cipher),
@@ -264,7 +296,7 @@ impl ApiServer {
         ApiServer::new(CLUSTER, ApiServerSpec { encryption })
     }
 
-    /// Returns the wanted cipher. `None`: values are stored as they are.
+    /// Returns the desired cipher, or `None` if values are to be stored unencrypted.
     pub(crate) fn cipher(&self) -> Option<Cipher> {
         cipher_named(self.spec.encryption.as_ref()?.cipher.as_deref()?)
     }
@@ -279,13 +311,14 @@ pub(crate) fn cipher_name(cipher: Cipher) -> &'static str {
     }
 }
 
+// RENAME cipher_named=parse_cipher
 pub(crate) fn cipher_named(name: &str) -> Option<Cipher> {
-    let all = [Cipher::AesCbc, Cipher::AesGcm, Cipher::SecretBox];
-    all.into_iter().find(|cipher| cipher_name(*cipher) == name)
+    let ciphers = [Cipher::AesCbc, Cipher::AesGcm, Cipher::SecretBox];
+    ciphers.into_iter().find(|cipher| cipher_name(*cipher) == name)
 }
 
 impl Kind {
-    const fn of(name: &'static str, component: Component) -> Kind {
+    const fn for_component(name: &'static str, component: Component) -> Kind {
         Kind { name, component: Some(component), encrypted: None }
     }
 
@@ -297,7 +330,8 @@ impl Kind {
         Api::all_with(client, &self.resource())
     }
 
-    /// Returns the object that the operator creates.
+    /// Returns the object that the operator creates if this kind has none.
+    // RENAME object=default_object
     pub(crate) fn object(&self) -> Operand {
         let mut object = Operand::default();
         let ApiResource { api_version, kind, .. } = self.resource();
@@ -306,17 +340,21 @@ impl Kind {
         object
     }
 
-    /// Returns the definition of `Etcd` under this kind's names. Only etcd has backups, and flags
-    /// that are refused.
+    /// Builds this kind's CRD by renaming the `Etcd` CRD. Only `Etcd` keeps the `backup` and
+    /// `archive` fields and has forbidden flags.
     fn definition(&self) -> CustomResourceDefinition {
         let mut definition = Etcd::crd();
         let plural = self.resource().plural;
         definition.metadata.name = Some(format!("{plural}.{GROUP}"));
         let names = &mut definition.spec.names;
-        (names.kind, names.plural) = (self.name.to_owned(), plural);
+        names.kind = self.name.to_owned();
+        names.plural = plural;
         names.singular = Some(self.name.to_lowercase());
+
         let versions = definition.spec.versions.iter_mut();
-        for schema in versions.filter_map(|it| it.schema.as_mut()?.open_api_v3_schema.as_mut()) {
+        for schema in
+            versions.filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut())
+        {
             schema.title = None;
             let spec = schema.properties.as_mut().and_then(|fields| fields.get_mut("spec"));
             let fields = spec.and_then(|spec| spec.properties.as_mut()).expect("spec has fields");
@@ -324,21 +362,22 @@ impl Kind {
                 fields.remove("backup");
                 fields.remove("archive");
             } else if let Some(arguments) = fields.get_mut("arguments") {
-                arguments.x_kubernetes_validations = Some(CLUSTER_IDENTITY_FLAGS.map(ban).into());
+                arguments.x_kubernetes_validations =
+                    Some(CLUSTER_IDENTITY_FLAGS.map(forbidden_flag_rule).into());
             }
         }
         definition
     }
 }
 
-fn ban(flag: &str) -> ValidationRule {
-    let why = "can make a member start a new cluster: edit the manifest manually";
+fn forbidden_flag_rule(flag: &str) -> ValidationRule {
+    let reason = "can make a member start a new cluster: edit the manifest manually";
     let rule = format!("!('{flag}' in self)");
-    let message = Some(format!("--{flag} {why}"));
+    let message = Some(format!("--{flag} {reason}"));
     ValidationRule { rule, message, ..ValidationRule::default() }
 }
 
-/// The kind of an operand is known only at run time.
+/// Implemented by hand because an operand's kind is known only at run time.
 impl kube::Resource for Operand {
     type DynamicType = ApiResource;
     type Scope = kube::core::DynamicResourceScope;
@@ -346,97 +385,114 @@ impl kube::Resource for Operand {
     fn kind(resource: &ApiResource) -> Cow<'_, str> {
         Cow::from(&resource.kind)
     }
+
     fn group(resource: &ApiResource) -> Cow<'_, str> {
         Cow::from(&resource.group)
     }
+
     fn version(resource: &ApiResource) -> Cow<'_, str> {
         Cow::from(&resource.version)
     }
+
     fn plural(resource: &ApiResource) -> Cow<'_, str> {
         Cow::from(&resource.plural)
     }
+
     fn meta(&self) -> &kube::api::ObjectMeta {
         &self.metadata
     }
+
     fn meta_mut(&mut self) -> &mut kube::api::ObjectMeta {
         &mut self.metadata
     }
 }
 
 impl Operand {
-    /// Returns the request and its state. `has_keys`: API servers need the flags of the encryption
-    /// file.
+    /// Converts this object to the planner's representation of a rollout. `has_keys` is whether the
+    /// component needs the encryption flags.
+    // RENAME rollout=to_rollout
     pub(crate) fn rollout(&self, has_keys: bool) -> Rollout {
-        let mut wanted = self.spec.force_redeployment_reason.clone();
+        // Any change to this string triggers a new revision.
+        let mut request = self.spec.force_redeployment_reason.clone();
         for (name, value) in &self.spec.arguments {
-            wanted += &format!(" --{name}={value}");
+            request += &format!(" --{name}={value}");
         }
         for (name, value) in self.spec.archive_flags() {
-            wanted += &format!(" --{name}={value}");
+            request += &format!(" --{name}={value}");
         }
         if has_keys {
-            wanted += " encryption";
+            request += " encryption";
         }
-        let node = |node: &Node| {
-            let why = node.last_failed_revision_errors.first().cloned().unwrap_or_default();
+
+        let to_node_status = |node: &Node| {
+            let reason = node.last_failed_revision_errors.first().cloned().unwrap_or_default();
             let status = NodeStatus {
                 current: node.current_revision.unwrap_or(0),
                 target: node.target_revision,
-                failed: node.last_failed_revision.map(|revision| (revision, why)),
+                failed: node.last_failed_revision.map(|revision| (revision, reason)),
             };
             (node.node_name.clone(), status)
         };
-        let silent =
+        let parse_silent_member =
             |(id, since): (&String, &u64)| Some((u64::from_str_radix(id, 16).ok()?, *since));
+
         let status = Status {
             observed: self.status.observed_request.clone().unwrap_or_default(),
             latest: self.status.latest_available_revision.unwrap_or(0),
             requested_at: self.status.requested_at.unwrap_or(0),
-            nodes: self.status.node_statuses.iter().map(node).collect(),
-            silent: self.status.silent_members.iter().filter_map(silent).collect(),
+            nodes: self.status.node_statuses.iter().map(to_node_status).collect(),
+            silent: self.status.silent_members.iter().filter_map(parse_silent_member).collect(),
         };
-        Rollout { wanted, managed: self.spec.management_state == ManagementState::Managed, status }
+        Rollout {
+            wanted: request,
+            managed: self.spec.management_state == ManagementState::Managed,
+            status,
+        }
     }
 
-    /// Sets the state of the rollout. Other fields of the status stay.
+    /// Stores the rollout's state, leaving the other status fields unchanged.
     pub(crate) fn set_status(&mut self, status: &Status) {
-        let node = |(name, node): (&String, &NodeStatus)| Node {
+        let to_status_entry = |(name, node): (&String, &NodeStatus)| Node {
             node_name: name.clone(),
             current_revision: Some(node.current),
             target_revision: node.target,
             last_failed_revision: node.failed.as_ref().map(|(revision, _)| *revision),
             last_failed_reason: node.failed.as_ref().map(|_| "InstallerFailed".to_owned()),
-            last_failed_revision_errors: node.failed.iter().map(|(_, why)| why.clone()).collect(),
+            last_failed_revision_errors: node
+                .failed
+                .iter()
+                .map(|(_, reason)| reason.clone())
+                .collect(),
         };
-        let silent = status.silent.iter().map(|(id, since)| (format!("{id:x}"), *since));
+        let silent_members = status.silent.iter().map(|(id, since)| (format!("{id:x}"), *since));
+
         self.status.observed_request = Some(status.observed.clone());
         self.status.latest_available_revision = Some(status.latest);
         self.status.requested_at = Some(status.requested_at);
-        self.status.node_statuses = status.nodes.iter().map(node).collect();
-        self.status.silent_members = silent.collect();
+        self.status.node_statuses = status.nodes.iter().map(to_status_entry).collect();
+        self.status.silent_members = silent_members.collect();
     }
 
-    /// Sets a condition. The time of its last change stays if the status is the same.
-    pub(crate) fn set_condition(
-        &mut self,
-        name: &str,
-        (status, reason, message): (bool, &str, &str),
-        now: &str,
-    ) {
-        let mut new = Condition {
+    /// Sets a condition. `lastTransitionTime` is updated only if its status changes.
+    pub(crate) fn set_condition(&mut self, name: &str, state: ConditionState<'_>, now: &str) {
+        let mut new_condition = Condition {
             name: name.to_owned(),
-            status: if status { "True" } else { "False" }.to_owned(),
-            reason: Some(reason.to_owned()),
-            message: Some(message.to_owned()),
+            status: if state.is_true { "True" } else { "False" }.to_owned(),
+            reason: Some(state.reason.to_owned()),
+            message: Some(state.message.to_owned()),
             last_transition_time: Some(now.to_owned()),
         };
-        let Some(old) = self.status.conditions.iter_mut().find(|old| old.name == name) else {
-            return self.status.conditions.push(new);
+
+        let conditions = &mut self.status.conditions;
+        let Some(old_condition) = conditions.iter_mut().find(|condition| condition.name == name)
+        else {
+            conditions.push(new_condition);
+            return;
         };
-        if old.status == new.status {
-            new.last_transition_time = old.last_transition_time.take();
+        if old_condition.status == new_condition.status {
+            new_condition.last_transition_time = old_condition.last_transition_time.take();
         }
-        *old = new;
+        *old_condition = new_condition;
     }
 }
 
@@ -447,27 +503,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_read_as_they_are_written() {
-        let failed =
+    fn operand_status_round_trips_and_preserves_unknown_fields() {
+        let failed_node =
             NodeStatus { current: 2, target: None, failed: Some((3, "no start".to_owned())) };
-        let target = NodeStatus { current: 2, target: Some(4), ..NodeStatus::default() };
+        let updating_node = NodeStatus { current: 2, target: Some(4), ..NodeStatus::default() };
         let status = Status {
             observed: "recovery-1".to_owned(),
             latest: 4,
             requested_at: 9,
-            nodes: [("a".to_owned(), failed), ("b".to_owned(), target)].into(),
+            nodes: [("a".to_owned(), failed_node), ("b".to_owned(), updating_node)].into(),
             silent: [(0x8000_0000_0000_0001, 7)].into(),
         };
-        let object = json!({"apiVersion": "v1", "kind": "Etcd", "status": {"later": 1}});
-        let mut object = Operand::deserialize(object).unwrap();
+
+        let input_json = json!({"apiVersion": "v1", "kind": "Etcd", "status": {"later": 1}});
+        let mut object = Operand::deserialize(input_json).unwrap();
         object.set_status(&status);
-        let written = serde_json::to_value(object).unwrap();
-        assert_eq!(written["status"]["later"], 1);
-        assert_eq!(Operand::deserialize(written).unwrap().rollout(false).status, status);
+        let output_json = serde_json::to_value(object).unwrap();
+        assert_eq!(output_json["status"]["later"], 1);
+        assert_eq!(Operand::deserialize(output_json).unwrap().rollout(false).status, status);
     }
 
     #[test]
-    fn an_untouched_object_asks_for_nothing() {
+    fn rollout_request_is_empty_until_arguments_are_set() {
         let mut object = ETCD.object();
         assert_eq!(object.rollout(false).wanted, "");
         object.spec.arguments.insert("quota-backend-bytes".to_owned(), "7".to_owned());
@@ -476,35 +533,36 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_apiserver_object_comes_back_with_the_cipher_in_use() {
-        let file = vec![Provider::Key(1, Cipher::AesGcm), Provider::Identity];
-        let object = ApiServer::with_cipher_of(&Keyring { file, ..Keyring::default() });
+    fn recreated_apiserver_object_keeps_current_cipher() {
+        let providers = vec![Provider::Key(1, Cipher::AesGcm), Provider::Identity];
+        let object = ApiServer::with_cipher_of(&Keyring { file: providers, ..Keyring::default() });
         assert_eq!(serde_json::to_value(object).unwrap()["spec"]["encryption"]["type"], "aesgcm");
     }
 
     #[test]
-    fn conditions_keep_the_time_of_their_last_change() {
+    fn set_condition_updates_transition_time_only_on_status_change() {
         let mut object = ETCD.object();
-        let mut set = |state, now| {
+        let mut set_encrypted = |state, now| {
             object.set_condition("Encrypted", state, now);
             serde_json::to_value(&object.status.conditions).unwrap()
         };
-        set((false, "A", "a"), "1");
-        let same = set((false, "B", "b"), "2");
-        assert_eq!(
-            (&same[0]["lastTransitionTime"], &same[0]["reason"]),
-            (&json!("1"), &json!("B"))
-        );
-        assert_eq!(set((true, "C", "c"), "3")[0]["lastTransitionTime"], "3");
+
+        set_encrypted(ConditionState::new(false, "A", "a"), "1");
+        let conditions = set_encrypted(ConditionState::new(false, "B", "b"), "2");
+        assert_eq!(conditions[0]["lastTransitionTime"], "1");
+        assert_eq!(conditions[0]["reason"], "B");
+
+        let conditions = set_encrypted(ConditionState::new(true, "C", "c"), "3");
+        assert_eq!(conditions[0]["lastTransitionTime"], "3");
     }
 
     #[test]
-    fn only_etcd_has_backups_and_refused_flags() {
+    fn only_etcd_crd_has_backup_archive_and_forbidden_flags() {
         for definition in definitions() {
-            let text = serde_json::to_string(&definition).unwrap();
-            let has = ["\"backup\"", "\"archive\"", "force-new-cluster"]
-                .map(|words| text.contains(words));
-            assert_eq!(has, [definition.spec.names.kind == "Etcd"; 3], "{text}");
+            let crd_json = serde_json::to_string(&definition).unwrap();
+            let has_pattern = ["\"backup\"", "\"archive\"", "force-new-cluster"]
+                .map(|pattern| crd_json.contains(pattern));
+            assert_eq!(has_pattern, [definition.spec.names.kind == "Etcd"; 3], "{crd_json}");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! kubeadm's own configuration: `kubeadm upgrade` and `join` write manifests anew from it, so the
-//! flags of the encryption file have to be there before anything is encrypted.
+//! Reads and edits kubeadm's `ClusterConfiguration`.
+//!
+//! `kubeadm upgrade` and `kubeadm join` regenerate the manifests from it, so it must contain the
+//! encryption flags before anything is encrypted.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
@@ -11,31 +13,39 @@ use crate::error::{ArchiveFault, EncryptionObstacle, Error, Result};
 use crate::kinds::{ARCHIVE_FLAGS, ARCHIVE_KEYS};
 use crate::manifest;
 
-const NAME: &str = "kubeadm-config";
-const KEY: &str = "ClusterConfiguration";
-/// etcd's data directory, unless the configuration has another one.
+const CONFIG_MAP_NAME: &str = "kubeadm-config";
+const CLUSTER_CONFIG_KEY: &str = "ClusterConfiguration";
+/// etcd's data directory if the configuration does not set one.
+// RENAME DATA_DIR=DEFAULT_DATA_DIR
 pub(crate) const DATA_DIR: &str = "/var/lib/etcd";
 /// Flags with which an API server reads the operator's encryption file.
+// RENAME FLAGS=ENCRYPTION_FLAGS
 pub(crate) const FLAGS: [(&str, &str); 2] = [
     ("encryption-provider-config", "/etc/kubernetes/encryption/config.yaml"),
     ("encryption-provider-config-automatic-reload", "true"),
 ];
 
-/// Returns the directory to which kubeadm points etcd whenever it writes the manifest.
+/// Returns the data directory that kubeadm uses whenever it generates etcd's manifest.
 ///
 /// # Errors
-/// The ConfigMap cannot be read.
+/// Fails if the ConfigMap cannot be read.
+// RENAME data_dir=fetch_data_dir
 pub(crate) async fn data_dir(server: &Server) -> Result<String, ApiError> {
-    let map = server.call(|client| async { maps(client).get(NAME).await }).await?;
-    let text = map.data.unwrap_or_default().remove(KEY).unwrap_or_default();
-    let named = text.lines().find_map(|line| line.trim().strip_prefix("dataDir: "));
-    Ok(named.unwrap_or(DATA_DIR).trim_matches(['"', '\'']).trim_end_matches('/').to_owned())
+    let config_map =
+        server.call(|client| async { config_map_api(client).get(CONFIG_MAP_NAME).await }).await?;
+    let yaml = config_map.data.unwrap_or_default().remove(CLUSTER_CONFIG_KEY).unwrap_or_default();
+    let configured_dir = yaml.lines().find_map(|line| line.trim().strip_prefix("dataDir: "));
+    Ok(configured_dir
+        .unwrap_or(DATA_DIR)
+        .trim_matches(['"', '\''])
+        .trim_end_matches('/')
+        .to_owned())
 }
 
-/// Refuses the manifest of an API server that has an encryption file of the administrator.
-pub(crate) fn check_encryption_flag(text: &str) -> Result<()> {
-    let (name, ours) = FLAGS[0];
-    match manifest::flag(text, name).filter(|path| *path != ours) {
+/// Fails if an API server's manifest uses an encryption file other than the operator's.
+pub(crate) fn check_encryption_flag(yaml: &str) -> Result<()> {
+    let (name, operator_path) = FLAGS[0];
+    match manifest::flag(yaml, name).filter(|path| *path != operator_path) {
         Some(path) => Err(EncryptionObstacle::OtherFile(path.to_owned()).into()),
         None => Ok(()),
     }
@@ -44,118 +54,154 @@ pub(crate) fn check_encryption_flag(text: &str) -> Result<()> {
 /// Adds the flags and the volume of the encryption file to `ClusterConfiguration`.
 ///
 /// # Errors
-/// The ConfigMap cannot be read or written, or has a form that is not known.
+/// Fails if the ConfigMap cannot be read or written, or has an unknown format.
 pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
-    edit(server, with_encryption, EncryptionObstacle::KubeadmConfiguration.into()).await
-}
-
-/// Replaces the operator's flags of the archive in `ClusterConfiguration`.
-///
-/// # Errors
-/// Those of [`add_encryption`].
-pub(crate) async fn set_archive_flags(server: &Server, flags: &[(&str, &str)]) -> Result<()> {
-    edit(server, |text| with_archive_flags(text, flags), ArchiveFault::KubeadmConfiguration.into())
+    edit_cluster_config(server, with_encryption, EncryptionObstacle::KubeadmConfiguration.into())
         .await
 }
 
-/// Writes `ClusterConfiguration` if `change` changes it. Returns `unknown` if that gives `None`.
-async fn edit(
-    server: &Server,
-    change: impl Fn(&str) -> Option<String>,
-    unknown: Error,
-) -> Result<()> {
-    let map = server.call(|client| async { maps(client).get_opt(NAME).await }).await?;
-    // Without the ConfigMap, kubeadm cannot upgrade this cluster at all.
-    let Some(mut map) = map else { return Ok(()) };
-    let text = map.data.as_mut().and_then(|data| data.get_mut(KEY));
-    let (new, text) = text.and_then(|text| Some((change(text)?, text))).ok_or(unknown)?;
-    if new == *text {
-        return Ok(());
-    }
-    *text = new;
-    let write = |client| async { maps(client).replace(NAME, &PostParams::default(), &map).await };
-    Ok(server.call(write).await.map(drop)?)
+/// Replaces the archive flags in `ClusterConfiguration` with `flags`.
+///
+/// # Errors
+/// Fails in the same cases as [`add_encryption`].
+pub(crate) async fn set_archive_flags(server: &Server, flags: &[(&str, &str)]) -> Result<()> {
+    edit_cluster_config(
+        server,
+        |yaml| with_archive_flags(yaml, flags),
+        ArchiveFault::KubeadmConfiguration.into(),
+    )
+    .await
 }
 
-fn maps(client: Client) -> Api<ConfigMap> {
+/// Applies `edit` to `ClusterConfiguration`, and writes the result if it differs. Fails with
+/// `format_error` if the configuration is missing from the ConfigMap or `edit` returns `None`.
+async fn edit_cluster_config(
+    server: &Server,
+    edit: impl Fn(&str) -> Option<String>,
+    format_error: Error,
+) -> Result<()> {
+    let config_map = server
+        .call(|client| async { config_map_api(client).get_opt(CONFIG_MAP_NAME).await })
+        .await?;
+    // Without the ConfigMap, kubeadm cannot upgrade this cluster at all.
+    let Some(mut config_map) = config_map else { return Ok(()) };
+
+    let Some(yaml) = config_map.data.as_mut().and_then(|data| data.get_mut(CLUSTER_CONFIG_KEY))
+    else {
+        return Err(format_error);
+    };
+    let new_yaml = edit(yaml).ok_or(format_error)?;
+    if new_yaml == *yaml {
+        return Ok(());
+    }
+
+    *yaml = new_yaml;
+    let replace_config_map = |client| async {
+        config_map_api(client).replace(CONFIG_MAP_NAME, &PostParams::default(), &config_map).await
+    };
+    server.call(replace_config_map).await?;
+    Ok(())
+}
+
+fn config_map_api(client: Client) -> Api<ConfigMap> {
     Api::namespaced(client, "kube-system")
 }
 
-/// Returns the configuration with these flags of the archive. `None`: the form is not known.
-fn with_archive_flags(text: &str, flags: &[(&str, &str)]) -> Option<String> {
-    if flags.is_empty() && !text.contains(ARCHIVE_KEYS) {
-        return Some(text.to_owned());
+/// Returns the configuration with the given archive flags, or `None` if its format is unknown.
+fn with_archive_flags(yaml: &str, flags: &[(&str, &str)]) -> Option<String> {
+    if flags.is_empty() && !yaml.contains(ARCHIVE_KEYS) {
+        return Some(yaml.to_owned());
     }
-    let mut all: Value = serde_saphyr::from_str(text).ok()?;
-    let empty = match all.get("apiVersion")?.as_str()? {
+
+    let mut config: Value = serde_saphyr::from_str(yaml).ok()?;
+    // `extraArgs` is a list in v1beta4 and a map in v1beta3.
+    let empty_args = match config.get("apiVersion")?.as_str()? {
         "kubeadm.k8s.io/v1beta4" => json!([]),
         "kubeadm.k8s.io/v1beta3" => json!({}),
         _ => return None,
     };
-    let arguments =
-        all.pointer_mut("/etcd/local")?.as_object_mut()?.entry("extraArgs").or_insert(empty);
-    let before = arguments.clone();
-    let is_ours = |name: &str| ARCHIVE_FLAGS.contains(&name);
-    if let Some(list) = arguments.as_array_mut() {
-        list.retain(|flag| !flag["name"].as_str().is_some_and(is_ours));
+    let extra_args = config
+        .pointer_mut("/etcd/local")?
+        .as_object_mut()?
+        .entry("extraArgs")
+        .or_insert(empty_args);
+
+    let original_args = extra_args.clone();
+    let is_archive_flag = |name: &str| ARCHIVE_FLAGS.contains(&name);
+    if let Some(list) = extra_args.as_array_mut() {
+        list.retain(|flag| !flag["name"].as_str().is_some_and(is_archive_flag));
         list.extend(flags.iter().map(|(name, value)| json!({"name": name, "value": value})));
     } else {
-        let map = arguments.as_object_mut()?;
-        map.retain(|name, _| !is_ours(name));
+        let map = extra_args.as_object_mut()?;
+        map.retain(|name, _| !is_archive_flag(name));
         map.extend(flags.iter().map(|(name, value)| ((*name).to_owned(), json!(value))));
     }
-    if *arguments == before { Some(text.to_owned()) } else { serde_saphyr::to_string(&all).ok() }
+
+    if *extra_args == original_args {
+        Some(yaml.to_owned())
+    } else {
+        serde_saphyr::to_string(&config).ok()
+    }
 }
 
-/// Returns the configuration with the flags and the volume. `None`: the form is not known.
-fn with_encryption(text: &str) -> Option<String> {
-    if text.contains(FLAGS[0].0) {
-        let is_ours = text.contains(FLAGS[0].1) && text.contains(FLAGS[1].0);
-        return is_ours.then(|| text.to_owned());
+/// Adds the encryption flags and volume to the configuration. Returns `None` if its format is
+/// unknown or it already has different encryption flags.
+fn with_encryption(yaml: &str) -> Option<String> {
+    let [(config_flag, config_path), (reload_flag, _)] = FLAGS;
+    if yaml.contains(config_flag) {
+        let has_operator_flags = yaml.contains(config_path) && yaml.contains(reload_flag);
+        return has_operator_flags.then(|| yaml.to_owned());
     }
-    let has_lists = text.contains("apiVersion: kubeadm.k8s.io/v1beta4");
-    if !has_lists && !text.contains("apiVersion: kubeadm.k8s.io/v1beta3") {
+
+    let is_v1beta4 = yaml.contains("apiVersion: kubeadm.k8s.io/v1beta4");
+    if !is_v1beta4 && !yaml.contains("apiVersion: kubeadm.k8s.io/v1beta3") {
         return None;
     }
-    let flag = |(name, value): &(&str, &str)| {
-        if has_lists {
+    let format_flag = |(name, value): &(&str, &str)| {
+        if is_v1beta4 {
             format!("  - name: {name}\n    value: \"{value}\"\n")
         } else {
             format!("    {name}: \"{value}\"\n")
         }
     };
-    let flags: String = FLAGS.iter().map(flag).collect();
+    let flags: String = FLAGS.iter().map(format_flag).collect();
     let volume = "  - hostPath: /etc/kubernetes/encryption\n    \
                   mountPath: /etc/kubernetes/encryption\n    name: encryption\n    \
                   pathType: DirectoryOrCreate\n    readOnly: true\n";
-    let lines: Vec<&str> = text.lines().collect();
-    let start = lines.iter().position(|line| line.starts_with("apiServer:"));
-    if start.is_some_and(|at| !matches!(lines[at], "apiServer:" | "apiServer: {}")) {
-        return None;
-    }
-    let is_end = |line: &&str| !line.starts_with([' ', '-']);
-    let end = start
-        .map(|at| at + 1 + lines[at + 1..].iter().position(is_end).unwrap_or(lines.len() - at - 1));
-    let (start, end) = start.zip(end).unwrap_or((lines.len(), lines.len()));
+
+    // Find the `apiServer` section. If there is none, it is appended.
+    let lines: Vec<&str> = yaml.lines().collect();
+    let start = match lines.iter().position(|line| line.starts_with("apiServer:")) {
+        Some(index) if matches!(lines[index], "apiServer:" | "apiServer: {}") => index,
+        Some(_) => return None,
+        None => lines.len(),
+    };
+    let end = (start + 1..lines.len())
+        .find(|&index| !lines[index].starts_with([' ', '-']))
+        .unwrap_or(lines.len());
     let section = lines.get(start + 1..end).unwrap_or_default();
-    let mut new = "apiServer:\n".to_owned();
-    let has = |name: &str| section.iter().any(|line| line.trim_end() == name);
+
+    // Create the keys that are missing, and extend the existing ones.
+    let mut new_section = "apiServer:\n".to_owned();
+    let has_key = |name: &str| section.iter().any(|line| line.trim_end() == name);
     for (name, addition) in [("  extraArgs:", &*flags), ("  extraVolumes:", volume)] {
-        if !has(name) {
-            new += &format!("{name}\n{addition}");
+        if !has_key(name) {
+            new_section += &format!("{name}\n{addition}");
         }
     }
     for line in section {
-        new += &format!("{line}\n");
+        new_section += &format!("{line}\n");
         match line.trim_end() {
-            "  extraArgs:" => new += &flags,
-            "  extraVolumes:" => new += volume,
+            "  extraArgs:" => new_section += &flags,
+            "  extraVolumes:" => new_section += volume,
             _ => {}
         }
     }
-    let before = lines[..start].iter().map(|line| format!("{line}\n"));
-    let after = lines.get(end..).unwrap_or_default().iter().map(|line| format!("{line}\n"));
-    Some(before.chain([new]).chain(after).collect())
+
+    let leading_lines = lines[..start].iter().map(|line| format!("{line}\n"));
+    let trailing_lines =
+        lines.get(end..).unwrap_or_default().iter().map(|line| format!("{line}\n"));
+    Some(leading_lines.chain([new_section]).chain(trailing_lines).collect())
 }
 
 #[cfg(test)]
@@ -163,49 +209,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_join_what_is_there() {
-        let text = "apiServer:\n  extraArgs:\n  - name: v\n    value: \"2\"\n\
+    fn with_encryption_merges_flags_into_existing_extra_args() {
+        let yaml = "apiServer:\n  extraArgs:\n  - name: v\n    value: \"2\"\n\
                     apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n";
-        let new = with_encryption(text).unwrap();
-        assert_eq!(new.matches("extraArgs:").count(), 1);
-        assert!(new.contains("  extraArgs:\n  - name: encryption-provider-config\n"), "{new}");
-        assert!(new.contains("    value: \"true\"\n  - name: v\n    value: \"2\"\n"), "{new}");
-        assert!(new.ends_with("kind: ClusterConfiguration\n"));
-        assert_eq!(with_encryption(&new).as_deref(), Some(&*new));
+        let new_yaml = with_encryption(yaml).unwrap();
+        assert_eq!(new_yaml.matches("extraArgs:").count(), 1);
+        assert!(
+            new_yaml.contains("  extraArgs:\n  - name: encryption-provider-config\n"),
+            "{new_yaml}"
+        );
+        assert!(
+            new_yaml.contains("    value: \"true\"\n  - name: v\n    value: \"2\"\n"),
+            "{new_yaml}"
+        );
+        assert!(new_yaml.ends_with("kind: ClusterConfiguration\n"));
+        assert_eq!(with_encryption(&new_yaml).as_deref(), Some(&*new_yaml));
     }
 
     #[test]
-    fn flags_of_the_archive_come_and_go_beside_those_of_the_encryption() {
+    fn archive_and_encryption_edits_of_kubeadm_config_are_independent() {
         for version in ["v1beta3", "v1beta4"] {
-            let text = format!(
+            let yaml = format!(
                 "apiServer: {{}}\napiVersion: kubeadm.k8s.io/{version}\netcd:\n  local:\n    dataDir: /d\n"
             );
             let flags = [("archive-url", "s3://b"), ("archive-keys", ARCHIVE_KEYS)];
-            let parse = |text: &str| serde_saphyr::from_str::<Value>(text).unwrap();
-            let one = with_encryption(&with_archive_flags(&text, &flags).unwrap()).unwrap();
-            let other = with_archive_flags(&with_encryption(&text).unwrap(), &flags).unwrap();
-            assert_eq!(parse(&one), parse(&other));
-            assert_eq!(with_archive_flags(&one, &flags).as_ref(), Some(&one));
-            assert!(
-                one.contains("s3://b")
-                    && !with_archive_flags(&one, &[]).unwrap().contains("archive")
+            let parse = |yaml: &str| serde_saphyr::from_str::<Value>(yaml).unwrap();
+
+            let archive_first_yaml =
+                with_encryption(&with_archive_flags(&yaml, &flags).unwrap()).unwrap();
+            let encryption_first_yaml =
+                with_archive_flags(&with_encryption(&yaml).unwrap(), &flags).unwrap();
+            assert_eq!(parse(&archive_first_yaml), parse(&encryption_first_yaml));
+            assert_eq!(
+                with_archive_flags(&archive_first_yaml, &flags).as_ref(),
+                Some(&archive_first_yaml)
             );
-            // The lines of the encryption also fit into lists that the library has written.
-            let listed = text.replace(" {}", "\n  extraVolumes:\n  - name: v\n    hostPath: /v");
-            let both = with_encryption(&with_archive_flags(&listed, &flags).unwrap()).unwrap();
-            assert_eq!(parse(&both)["apiServer"]["extraVolumes"].as_array().unwrap().len(), 2);
+            assert!(
+                archive_first_yaml.contains("s3://b")
+                    && !with_archive_flags(&archive_first_yaml, &[]).unwrap().contains("archive")
+            );
+
+            // The inserted encryption lines must match the list indentation of `serde_saphyr`.
+            let yaml_with_volume =
+                yaml.replace(" {}", "\n  extraVolumes:\n  - name: v\n    hostPath: /v");
+            let combined_yaml =
+                with_encryption(&with_archive_flags(&yaml_with_volume, &flags).unwrap()).unwrap();
+            assert_eq!(
+                parse(&combined_yaml)["apiServer"]["extraVolumes"].as_array().unwrap().len(),
+                2
+            );
         }
     }
 
     #[test]
-    fn an_empty_section_is_filled_and_older_versions_have_a_map() {
-        let text = "apiServer: {}\napiVersion: kubeadm.k8s.io/v1beta4\n";
-        let new = with_encryption(text).unwrap();
-        assert!(new.starts_with("apiServer:\n  extraArgs:\n  - name: "), "{new}");
-        assert!(new.contains("  extraVolumes:\n  - hostPath: "));
-        let text = "apiVersion: kubeadm.k8s.io/v1beta3\nkind: ClusterConfiguration\n";
-        let new = with_encryption(text).unwrap();
-        assert!(new.contains("  extraArgs:\n    encryption-provider-config: \"/etc"), "{new}");
+    fn with_encryption_fills_empty_api_server_section() {
+        let yaml = "apiServer: {}\napiVersion: kubeadm.k8s.io/v1beta4\n";
+        let new_yaml = with_encryption(yaml).unwrap();
+        assert!(new_yaml.starts_with("apiServer:\n  extraArgs:\n  - name: "), "{new_yaml}");
+        assert!(new_yaml.contains("  extraVolumes:\n  - hostPath: "));
+    }
+
+    #[test]
+    fn with_encryption_writes_extra_args_as_map_for_v1beta3() {
+        let yaml = "apiVersion: kubeadm.k8s.io/v1beta3\nkind: ClusterConfiguration\n";
+        let new_yaml = with_encryption(yaml).unwrap();
+        assert!(
+            new_yaml.contains("  extraArgs:\n    encryption-provider-config: \"/etc"),
+            "{new_yaml}"
+        );
+    }
+
+    #[test]
+    fn with_encryption_rejects_unknown_kubeadm_api_version() {
         assert_eq!(with_encryption("apiVersion: kubeadm.k8s.io/v9\n"), None);
     }
 }

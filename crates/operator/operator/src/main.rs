@@ -1,8 +1,18 @@
-//! `mainstay-operator`: looks after the static pods of a kubeadm control plane.
+//! `mainstay-operator` manages the static pods of a kubeadm control plane.
 //!
-//! The program runs on each control plane host. The agent changes files of its own host. The
-//! controller, which is the operator that holds a Lease, changes objects, members and keys.
-//! `docs/operator.md` says what the operator does and what it never does.
+//! One operator runs on each control plane host. Its *agent* changes only the files of that host.
+//! The operator that holds the leader Lease is also the *controller*, which changes Kubernetes
+//! objects, etcd's membership and the encryption keys. Both work in *rounds*: they observe the
+//! current state, and then act on it. `docs/operator.md` lists what the operator does and never
+//! does.
+//!
+//! The same binary provides the manual backup and restore commands (`runbooks`) and the `supervise`
+//! command (`supervisor`).
+//!
+//! This crate performs the I/O, while `mainstay-operator-plan` decides which step comes next. The
+//! agent and the controller must not assume that a member runs Mainstay rather than upstream etcd.
+//!
+//! Start reading at `run` in this file, then continue with `agent.rs` and `controller.rs`.
 
 mod agent;
 mod api;
@@ -43,55 +53,70 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use context::{AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context};
 use flags::{Command, Flags};
 
-/// Time between two looks at the age of the last backup, and at the archive.
-const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the age of the last backup and the health of the archive are checked.
+const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between a failed backup and the next attempt.
-const BACKUP_RETRY: Duration = Duration::from_secs(60);
-/// Multiple of `--interval` between two rounds while no rollout is under way.
-const IDLE_FACTOR: u32 = 4;
-/// Characters of an error that go into the report of a host.
+const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Factor by which `--interval` is multiplied while no rollout is in progress.
+const IDLE_INTERVAL_FACTOR: u32 = 4;
+/// Maximum length, in characters, of an error message in a host's report.
 const ERROR_CHARS_MAX: usize = 1000;
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
     let flags = Flags::parse();
-    // kube logs responses that it cannot decode, and those may be Secrets.
-    let own = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
-    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
-    tracing_subscriber::registry().with(log.log_internal_errors(false)).with(own).init();
-    let ended = match flags.command {
-        Some(Command::Crds) => print_definitions(),
+
+    // Log only this crate's events: kube logs undecodable responses, which may contain Secrets.
+    let log_filter = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
+    let log_layer =
+        tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    tracing_subscriber::registry()
+        .with(log_layer.log_internal_errors(false))
+        .with(log_filter)
+        .init();
+
+    let result = match flags.command {
+        Some(Command::Crds) => print_crds(),
         Some(Command::Runbook(runbook)) => return runbook.run(),
         Some(Command::Supervise(flags)) => return supervisor::run(&flags),
-        None => start(flags),
+        None => start_operator(flags),
     };
-    ended.inspect_err(|why| error!("{why}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            error!("{error}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
-fn print_definitions() -> error::Result<()> {
+fn print_crds() -> error::Result<()> {
     let items = kinds::definitions();
     let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": items});
     Ok(writeln!(std::io::stdout(), "{list:#}")?)
 }
 
-fn start(flags: Flags) -> error::Result<()> {
+fn start_operator(flags: Flags) -> error::Result<()> {
     let context = Arc::new(Context::new(flags)?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(run(context));
-    // A backup under way must not delay the end.
+    let result = runtime.block_on(run(context));
+
+    // A running backup must not delay the exit.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// Runs all roles until SIGTERM or SIGINT.
 async fn run(context: Arc<Context>) -> error::Result<()> {
     info!("the operator on {} is starting", context.node);
     let mut signals = StopSignals::listen()?;
+
     tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
-    let agent = tokio::spawn(rounds(Arc::clone(&context), Role::Agent));
-    let controller = tokio::spawn(rounds(Arc::clone(&context), Role::Controller));
-    let archive = tokio::spawn(rounds(Arc::clone(&context), Role::Archive));
-    let backups = tokio::spawn(rounds(context, Role::Backups));
+    let agent = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Agent));
+    let controller = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Controller));
+    let archive = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Archive));
+    let backups = tokio::spawn(run_role(context, OperatorRole::Backups));
+
     tokio::select! {
         _ = signals.recv() => {}
         _ = agent => error!("the agent has exited"),
@@ -102,71 +127,77 @@ async fn run(context: Arc<Context>) -> error::Result<()> {
     Ok(())
 }
 
-/// Task of the operator.
+/// One of the reconciliation loops that the operator runs concurrently.
 #[derive(Clone, Copy)]
-enum Role {
+enum OperatorRole {
     Agent,
     Controller,
     Backups,
     Archive,
 }
 
-impl Role {
+impl OperatorRole {
     fn name(self) -> &'static str {
         match self {
-            Role::Agent => "agent",
-            Role::Controller => "controller",
-            Role::Backups => "backups",
-            Role::Archive => "archive",
+            OperatorRole::Agent => "agent",
+            OperatorRole::Controller => "controller",
+            OperatorRole::Backups => "backups",
+            OperatorRole::Archive => "archive",
         }
     }
 }
 
-/// Repeats one role. An error is logged when it changes.
-async fn rounds(context: Arc<Context>, role: Role) {
-    let mut last = String::new();
+/// Runs the rounds of one role forever. A repeated error is logged only once.
+async fn run_role(context: Arc<Context>, role: OperatorRole) {
+    let mut last_error = String::new();
     loop {
-        let begun = Instant::now();
+        let round_start = Instant::now();
         let result = match role {
-            Role::Agent => agent::round(&context).await,
-            Role::Controller => controller::round(&context).await,
-            Role::Backups => backups::round(&context).await,
-            Role::Archive => archive::round(&context).await,
+            OperatorRole::Agent => agent::round(&context).await,
+            OperatorRole::Controller => controller::round(&context).await,
+            OperatorRole::Backups => backups::round(&context).await,
+            OperatorRole::Archive => archive::round(&context).await,
         };
-        // Nothing was checked, so the last result stands. The agent reports an API that is down.
+
+        // Nothing was checked, so keep the previous result. The agent reports API outages.
         if matches!(result, Err(error::Error::SpecUnknown)) {
-            tokio::time::sleep(BACKUP_INTERVAL).await;
+            tokio::time::sleep(BACKUP_CHECK_INTERVAL).await;
             continue;
         }
+
         let labels =
             [("role", role.name()), ("result", if result.is_ok() { "ok" } else { "error" })];
         context.metrics.rounds.get_or_create(&labels).inc();
-        let why = result.err().map(|why| why.to_string()).unwrap_or_default();
-        if !why.is_empty() {
+
+        let error_message = result.err().map(|error| error.to_string()).unwrap_or_default();
+        if !error_message.is_empty() {
             context.forget_server();
+            if error_message != last_error {
+                warn!(role = role.name(), "{error_message}");
+            }
         }
-        if !why.is_empty() && why != last {
-            warn!(role = role.name(), "{why}");
-        }
+
         let annotation = match role {
-            Role::Agent => Some(AGENT_ERROR),
-            Role::Backups => Some(BACKUP_ERROR),
-            Role::Archive => Some(ARCHIVE_ERROR),
-            Role::Controller => None,
+            OperatorRole::Agent => Some(AGENT_ERROR),
+            OperatorRole::Backups => Some(BACKUP_ERROR),
+            OperatorRole::Archive => Some(ARCHIVE_ERROR),
+            OperatorRole::Controller => None,
         };
         if let Some(annotation) = annotation {
             let mut errors = context.errors.lock();
-            errors.insert(annotation, why.chars().take(ERROR_CHARS_MAX).collect());
+            errors.insert(annotation, error_message.chars().take(ERROR_CHARS_MAX).collect());
         }
-        last = why;
-        let idle = context.flags.interval().saturating_mul(IDLE_FACTOR);
-        let pause = match role {
-            Role::Backups if !last.is_empty() => BACKUP_RETRY,
-            Role::Backups | Role::Archive => BACKUP_INTERVAL,
-            _ if context.is_idle.load(Ordering::Relaxed) => idle,
-            // A slow API gets fewer requests.
-            _ => (begun.elapsed() * IDLE_FACTOR).clamp(context.flags.interval(), idle),
+        last_error = error_message;
+
+        let idle_interval = context.flags.interval().saturating_mul(IDLE_INTERVAL_FACTOR);
+        let delay = match role {
+            OperatorRole::Backups if !last_error.is_empty() => BACKUP_RETRY_DELAY,
+            OperatorRole::Backups | OperatorRole::Archive => BACKUP_CHECK_INTERVAL,
+            _ if context.is_idle.load(Ordering::Relaxed) => idle_interval,
+            // Back off when the API server is slow.
+            _ => (round_start.elapsed() * IDLE_INTERVAL_FACTOR)
+                .clamp(context.flags.interval(), idle_interval),
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }

@@ -1,193 +1,215 @@
-//! Edits of kubeadm's manifests, line by line, so that they remain kubeadm's text.
+//! Reads and edits kubeadm's static pod manifests line by line, which preserves their formatting.
 
-/// Comment of a manifest that has its revision. The kubelet replaces no pod for a comment.
-const REVISION: &str = "# revision: ";
+/// Prefix of the comment that holds the revision. Changing a comment does not replace the pod.
+const REVISION_COMMENT: &str = "# revision: ";
 /// Label that makes the kubelet replace a pod which is otherwise the same.
-const REPLACED: &str = "    replaced-for-revision: ";
+const REPLACEMENT_LABEL: &str = "    replaced-for-revision: ";
 
-/// Returns the revision of a manifest.
-pub(crate) fn revision(text: &str) -> Option<u32> {
-    text.lines().find_map(|line| line.strip_prefix(REVISION))?.trim().parse().ok()
+/// Returns the number in the manifest's revision comment, if it has one.
+pub(crate) fn revision(yaml: &str) -> Option<u32> {
+    yaml.lines().find_map(|line| line.strip_prefix(REVISION_COMMENT))?.trim().parse().ok()
 }
 
-/// Returns whether kubeadm wrote the manifest, for the component `name`.
-pub(crate) fn is_kubeadms(text: &str, name: &str) -> bool {
-    text.lines().any(|line| line == format!("    component: {name}"))
-        && text.lines().any(|line| line == "    tier: control-plane")
+/// Returns whether the manifest has the labels that kubeadm gives to the component `name`.
+// RENAME is_kubeadms=has_kubeadm_labels
+pub(crate) fn is_kubeadms(yaml: &str, name: &str) -> bool {
+    yaml.lines().any(|line| line == format!("    component: {name}"))
+        && yaml.lines().any(|line| line == "    tier: control-plane")
 }
 
 /// Returns the manifest with a comment for its revision.
-pub(crate) fn with_revision(text: &str, revision: u32) -> String {
-    format!("{REVISION}{revision}\n{}", without_revision(text))
+pub(crate) fn with_revision(yaml: &str, revision: u32) -> String {
+    format!("{REVISION_COMMENT}{revision}\n{}", without_revision(yaml))
 }
 
-fn without_revision(text: &str) -> String {
-    text.lines().filter(|line| !line.starts_with(REVISION)).flat_map(|line| [line, "\n"]).collect()
+fn without_revision(yaml: &str) -> String {
+    yaml.lines()
+        .filter(|line| !line.starts_with(REVISION_COMMENT))
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 /// Returns whether two manifests differ at most in their revisions.
-pub(crate) fn is_same_pod(one: &str, other: &str) -> bool {
-    without_revision(one) == without_revision(other)
+pub(crate) fn is_same_pod(yaml: &str, other_yaml: &str) -> bool {
+    without_revision(yaml) == without_revision(other_yaml)
 }
 
-/// Returns the manifest with a label that no earlier revision has.
-pub(crate) fn as_new_pod(text: &str, revision: u32) -> String {
-    let mut out = String::new();
-    for line in text.lines().filter(|line| !line.starts_with(REPLACED)) {
-        out += &format!("{line}\n");
+/// Sets a label that is unique to `revision`, which forces the kubelet to replace the pod.
+// RENAME as_new_pod=with_replacement_label
+pub(crate) fn as_new_pod(yaml: &str, revision: u32) -> String {
+    let mut output = String::new();
+    for line in yaml.lines().filter(|line| !line.starts_with(REPLACEMENT_LABEL)) {
+        output += &format!("{line}\n");
         if line == "  labels:" {
-            out += &format!("{REPLACED}\"{revision}\"\n");
+            output += &format!("{REPLACEMENT_LABEL}\"{revision}\"\n");
         }
     }
-    out
+    output
 }
 
-/// Returns the command of the first container: its program and its arguments.
-pub(crate) fn command(text: &str) -> Vec<String> {
-    let lines = text.lines().skip_while(|line| !is_command_key(line)).skip(1);
-    let unquoted = |item: &str| match item.strip_prefix('\'') {
+/// Returns the first container's command: the executable followed by its arguments.
+// RENAME command=container_command
+pub(crate) fn command(yaml: &str) -> Vec<String> {
+    let lines = yaml.lines().skip_while(|line| !is_command_key(line)).skip(1);
+    let unquote = |item: &str| match item.strip_prefix('\'') {
         Some(rest) => rest.strip_suffix('\'').unwrap_or(rest).replace("''", "'"),
         None => serde_json::from_str(item).unwrap_or_else(|_| item.to_owned()),
     };
-    lines.map_while(|line| line.strip_prefix("    - ")).map(unquoted).collect()
+    lines.map_while(|line| line.strip_prefix("    - ")).map(unquote).collect()
 }
 
 fn is_command_key(line: &str) -> bool {
     matches!(line, "  - command:" | "    command:")
 }
 
-/// Returns a value without the comment, quotes and final slashes that an edit by hand may add.
-fn plain(value: &str) -> Option<&str> {
+/// Strips the comment, quotes and trailing slashes that a manual edit may have added to a value.
+fn normalize_value(value: &str) -> Option<&str> {
     Some(value.split_whitespace().next()?.trim_matches(['"', '\'']).trim_end_matches('/'))
 }
 
 /// The line that separates the containers from the volumes.
-const VOLUMES: &str = "\n  volumes:\n";
+const VOLUMES_LINE: &str = "\n  volumes:\n";
 
-/// Returns the item of a list that is about the volume `etcd-data`, and the value of its `key`.
-fn of_data_volume<'a>(part: &'a str, key: &str) -> Option<(&'a str, &'a str)> {
-    let is_name =
-        |line: &str| line.trim().strip_prefix("name: ").and_then(plain) == Some("etcd-data");
-    let item = part.split("  - ").find(|item| item.lines().any(is_name))?;
+/// Finds the list item named `etcd-data` in `section`. Returns the item and its value for `key`.
+fn find_data_volume_field<'a>(section: &'a str, key: &str) -> Option<(&'a str, &'a str)> {
+    let is_data_volume_name = |line: &str| {
+        line.trim().strip_prefix("name: ").and_then(normalize_value) == Some("etcd-data")
+    };
+    let item = section.split("  - ").find(|item| item.lines().any(is_data_volume_name))?;
     Some((item, item.lines().find_map(|line| line.trim().strip_prefix(key))?))
 }
 
-/// Returns the directory of the host that has etcd's data. `--data-dir` may lie below its mount.
-pub(crate) fn data_path(text: &str) -> Option<String> {
-    let (container, volumes) = text.split_once(VOLUMES)?;
-    let mount = plain(of_data_volume(container, "mountPath: ")?.1)?;
-    let path = plain(of_data_volume(volumes, "path: ")?.1)?;
-    let named = setting(text, "data-dir")?;
-    Some(match named.strip_prefix(mount).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-        Some(rest) => format!("{path}{rest}"),
-        None => format!("{named} of its container"),
+/// Returns the host directory that holds etcd's data. `--data-dir` may be a subdirectory of the
+/// mount. If it is outside the mount, the result is a description for messages rather than a path.
+pub(crate) fn data_path(yaml: &str) -> Option<String> {
+    let (container, volumes) = yaml.split_once(VOLUMES_LINE)?;
+    let (_, mount_path) = find_data_volume_field(container, "mountPath: ")?;
+    let (_, host_path) = find_data_volume_field(volumes, "path: ")?;
+    let mount_path = normalize_value(mount_path)?;
+    let host_path = normalize_value(host_path)?;
+
+    let data_dir = setting(yaml, "data-dir")?;
+    Some(match data_dir.strip_prefix(mount_path) {
+        Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
+            format!("{host_path}{suffix}")
+        }
+        _ => format!("{data_dir} of its container"),
     })
 }
 
-/// Returns the manifest of etcd with its data in `path`, on the host and in the container.
-pub(crate) fn with_data_path(text: &str, path: &str) -> Option<String> {
-    let edit = |part: &str, key: &str| {
-        let (item, old) = of_data_volume(part, key)?;
-        let new = item.replacen(&format!("{key}{old}"), &format!("{key}{path}"), 1);
-        Some(part.replacen(item, &new, 1))
+/// Sets etcd's data directory to `path`, both on the host and in the container.
+pub(crate) fn with_data_path(yaml: &str, path: &str) -> Option<String> {
+    let replace_path = |section: &str, key: &str| {
+        let (item, old_path) = find_data_volume_field(section, key)?;
+        let new_item = item.replacen(&format!("{key}{old_path}"), &format!("{key}{path}"), 1);
+        Some(section.replacen(item, &new_item, 1))
     };
-    let (container, volumes) = text.split_once(VOLUMES)?;
-    let text = [edit(container, "mountPath: ")?, edit(volumes, "path: ")?].join(VOLUMES);
-    Some(with_flag(&text, "data-dir", path))
+
+    let (container, volumes) = yaml.split_once(VOLUMES_LINE)?;
+    let yaml = [replace_path(container, "mountPath: ")?, replace_path(volumes, "path: ")?]
+        .join(VOLUMES_LINE);
+    Some(with_flag(&yaml, "data-dir", path))
 }
 
-/// Returns the manifest of an API server for the host with this address.
-pub(crate) fn with_address(text: &str, address: &str) -> String {
-    let Some(old) = setting(text, "advertise-address") else { return text.to_owned() };
-    let marks = ["advertise-address", "bind-address", "host: "];
-    let edit = |line: &str| {
-        let count = usize::from(marks.iter().any(|mark| line.contains(mark)));
-        line.replacen(old, address, count)
+/// Replaces the advertise, bind and probe addresses in an API server's manifest with `address`.
+pub(crate) fn with_address(yaml: &str, address: &str) -> String {
+    let Some(old_address) = setting(yaml, "advertise-address") else { return yaml.to_owned() };
+    let address_keys = ["advertise-address", "bind-address", "host: "];
+    let replace_address = |line: &str| {
+        if address_keys.iter().any(|key| line.contains(key)) {
+            line.replacen(old_address, address, 1)
+        } else {
+            line.to_owned()
+        }
     };
-    text.split_inclusive('\n').map(edit).collect()
+    yaml.split_inclusive('\n').map(replace_address).collect()
 }
 
 /// Returns the first URL at which etcd serves clients.
-pub(crate) fn client_url(text: &str) -> Option<&str> {
-    setting(text, "listen-client-urls")?.split(',').next()
+pub(crate) fn client_url(yaml: &str) -> Option<&str> {
+    setting(yaml, "listen-client-urls")?.split(',').next()
 }
 
-/// Returns the URL at which the member with this manifest has its metrics.
-pub(crate) fn metrics_url(text: &str) -> &str {
-    let urls = flag(text, "listen-metrics-urls");
+/// Returns the first URL at which etcd serves metrics, or kubeadm's default.
+pub(crate) fn metrics_url(yaml: &str) -> &str {
+    let urls = flag(yaml, "listen-metrics-urls");
     urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
 }
 
-/// Returns the value of a flag that has no spaces, also from a line that was edited by hand.
-pub(crate) fn setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    plain(flag(text, name)?)
+/// Returns a flag's value without comments, quotes or trailing slashes. It must not contain spaces.
+// RENAME setting=normalized_flag_value
+pub(crate) fn setting<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
+    normalize_value(flag(yaml, name)?)
 }
 
 /// Returns the value of the flag `--name`.
-pub(crate) fn flag<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| value_in(line, name))
+// RENAME flag=flag_value
+pub(crate) fn flag<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
+    yaml.lines().find_map(|line| parse_flag_line(line, name))
 }
 
-fn value_in<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+fn parse_flag_line<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     let item = line.trim().strip_prefix("- ")?.trim_matches(['"', '\'']);
     item.strip_prefix("--")?.strip_prefix(name)?.strip_prefix('=')
 }
 
 /// Returns the manifest without the flag `--name`.
-pub(crate) fn without_flag(text: &str, name: &str) -> String {
-    text.split_inclusive('\n').filter(|line| value_in(line, name).is_none()).collect()
+pub(crate) fn without_flag(yaml: &str, name: &str) -> String {
+    yaml.split_inclusive('\n').filter(|line| parse_flag_line(line, name).is_none()).collect()
 }
 
 /// Returns the manifest with `--name=value` in the command of its container.
-pub(crate) fn with_flag(text: &str, name: &str, value: &str) -> String {
+pub(crate) fn with_flag(yaml: &str, name: &str, value: &str) -> String {
     let item = format!("--{name}={value}");
     let is_plain = item.bytes().all(|byte| byte.is_ascii_graphic()) && !item.ends_with(':');
-    // A string of JSON is one of YAML.
+    // Quote the item as JSON, since a JSON string is also a valid YAML string.
     let item = if is_plain { item } else { serde_json::Value::from(item).to_string() };
-    let wanted = format!("    - {item}");
-    let has_flag = text.lines().any(|line| value_in(line, name).is_some());
-    let mut out = String::new();
-    let mut is_command = false;
-    for line in text.lines() {
-        let line = if value_in(line, name).is_some() { &wanted } else { line };
-        out += &format!("{line}\n");
-        // The first item of the command is the program.
-        if is_command && !has_flag {
-            out += &format!("{wanted}\n");
+    let flag_line = format!("    - {item}");
+    let has_flag = yaml.lines().any(|line| parse_flag_line(line, name).is_some());
+
+    let mut output = String::new();
+    let mut follows_command_key = false;
+    for line in yaml.lines() {
+        let line = if parse_flag_line(line, name).is_some() { &flag_line } else { line };
+        output += &format!("{line}\n");
+        // Insert a new flag after the command's first item, which is the executable.
+        if follows_command_key && !has_flag {
+            output += &format!("{flag_line}\n");
         }
-        is_command = is_command_key(line);
+        follows_command_key = is_command_key(line);
     }
-    out
+    output
 }
 
 /// Returns whether the container has a mount at `path`.
-pub(crate) fn has_mount(text: &str, path: &str) -> bool {
-    text.lines().any(|line| line == format!("    - mountPath: {path}"))
+pub(crate) fn has_mount(yaml: &str, path: &str) -> bool {
+    yaml.lines().any(|line| line == format!("    - mountPath: {path}"))
 }
 
-/// Returns the manifest with the directory `path` of the host mounted in its container. `option` is
-/// a further line of the mount.
-pub(crate) fn with_mount(text: &str, name: &str, path: &str, option: &str) -> String {
-    if has_mount(text, path) {
-        return text.to_owned();
+/// Mounts the host directory `path` at the same path in the container, unless it already is.
+/// `option` is an additional YAML line for the mount, such as `readOnly: true`.
+pub(crate) fn with_mount(yaml: &str, name: &str, path: &str, option: &str) -> String {
+    if has_mount(yaml, path) {
+        return yaml.to_owned();
     }
-    let mut out = String::new();
-    for line in text.lines() {
-        out += &format!("{line}\n");
+
+    let mut output = String::new();
+    for line in yaml.lines() {
+        output += &format!("{line}\n");
         if line == "    volumeMounts:" {
-            out += &format!("    - mountPath: {path}\n      name: {name}\n      {option}\n");
+            output += &format!("    - mountPath: {path}\n      name: {name}\n      {option}\n");
         } else if line == "  volumes:" {
-            out += &format!(
+            output += &format!(
                 "  - hostPath:\n      path: {path}\n      type: DirectoryOrCreate\n    name: {name}\n"
             );
         }
     }
-    out
+    output
 }
 
 /// Returns the image of the first container.
-pub(crate) fn image(text: &str) -> Option<&str> {
-    text.lines().find_map(|line| line.trim_start().strip_prefix("image: "))
+pub(crate) fn image(yaml: &str) -> Option<&str> {
+    yaml.lines().find_map(|line| line.trim_start().strip_prefix("image: "))
 }
 
 #[cfg(test)]
@@ -197,67 +219,84 @@ mod tests {
     const MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
     #[test]
-    fn revisions_replace_one_another() {
+    fn with_revision_replaces_previous_revision_comment() {
         assert_eq!(revision(MANIFEST), None);
-        let second = with_revision(&with_revision(MANIFEST, 1), 2);
-        assert_eq!(revision(&second), Some(2));
-        assert!(is_kubeadms(&second, "etcd") && !is_kubeadms(&second, "kube-apiserver"));
-        assert_eq!(second.lines().count(), MANIFEST.lines().count() + 1);
-        assert!(is_same_pod(&second, MANIFEST));
-        assert!(!is_same_pod(&as_new_pod(&second, 2), &as_new_pod(&as_new_pod(&second, 2), 3)));
+        let revised_manifest = with_revision(&with_revision(MANIFEST, 1), 2);
+        assert_eq!(revision(&revised_manifest), Some(2));
+        assert!(
+            is_kubeadms(&revised_manifest, "etcd")
+                && !is_kubeadms(&revised_manifest, "kube-apiserver")
+        );
+        assert_eq!(revised_manifest.lines().count(), MANIFEST.lines().count() + 1);
+        assert!(is_same_pod(&revised_manifest, MANIFEST));
+        assert!(!is_same_pod(
+            &as_new_pod(&revised_manifest, 2),
+            &as_new_pod(&as_new_pod(&revised_manifest, 2), 3)
+        ));
     }
 
     #[test]
-    fn command_and_data_path_are_read() {
-        let words = command(&with_flag(MANIFEST, "v", "a b"));
-        assert_eq!(words[..2], ["etcd", "--v=a b"]);
-        assert_eq!(words.last().unwrap(), "--watch-progress-notify-interval=5s");
+    fn container_command_returns_unquoted_arguments() {
+        let args = command(&with_flag(MANIFEST, "v", "a b"));
+        assert_eq!(args[..2], ["etcd", "--v=a b"]);
+        assert_eq!(args.last().unwrap(), "--watch-progress-notify-interval=5s");
+    }
+
+    #[test]
+    fn data_path_handles_manual_edits_and_subdirectories() {
         assert_eq!(data_path(MANIFEST).as_deref(), Some("/var/lib/etcd"));
-        let edited = MANIFEST.replace(" path: /var/lib/etcd\n", " path: /srv/new/  # changed\n");
-        assert_eq!(data_path(&edited).as_deref(), Some("/srv/new"));
-        assert_eq!(with_data_path(&edited, "/var/lib/etcd").as_deref(), Some(MANIFEST));
-        let below = with_flag(MANIFEST, "data-dir", "/var/lib/etcd/restored");
-        assert_eq!(data_path(&below).as_deref(), Some("/var/lib/etcd/restored"));
+
+        let edited_manifest =
+            MANIFEST.replace(" path: /var/lib/etcd\n", " path: /srv/new/  # changed\n");
+        assert_eq!(data_path(&edited_manifest).as_deref(), Some("/srv/new"));
+        assert_eq!(with_data_path(&edited_manifest, "/var/lib/etcd").as_deref(), Some(MANIFEST));
+
+        let subdir_manifest = with_flag(MANIFEST, "data-dir", "/var/lib/etcd/restored");
+        assert_eq!(data_path(&subdir_manifest).as_deref(), Some("/var/lib/etcd/restored"));
     }
 
     #[test]
-    fn only_the_own_address_of_an_api_server_is_replaced() {
-        let text = |address| {
+    fn with_address_leaves_etcd_servers_flag_unchanged() {
+        let build_manifest = |address| {
             format!(
                 "    - --advertise-address={address}\n    - --etcd-servers=https://192.0.2.1:2379\n        \
                  host: {address}\n"
             )
         };
-        assert_eq!(with_address(&text("192.0.2.1"), "192.0.2.7"), text("192.0.2.7"));
-    }
-
-    #[test]
-    fn flags_are_replaced_or_added() {
-        let text = with_flag(MANIFEST, "snapshot-count", "5");
-        assert_eq!(flag(&text, "snapshot-count"), Some("5"));
-        assert_eq!(text.lines().count(), MANIFEST.lines().count());
-        let text = with_flag(MANIFEST, "quota-backend-bytes", "7");
-        assert_eq!(flag(&text, "quota-backend-bytes"), Some("7"));
-        assert!(text.contains("    - etcd\n    - --quota-backend-bytes=7\n"));
-        assert_eq!(flag(&text, "name"), Some("node-1"));
-    }
-
-    #[test]
-    fn values_of_flags_cannot_add_fields() {
-        let text = with_flag(MANIFEST, "v", "1\n    image: other");
-        assert!(text.contains(r#"    - "--v=1\n    image: other""#), "{text}");
-        assert_eq!(with_flag(&text, "v", "2"), with_flag(MANIFEST, "v", "2"));
-        assert_eq!(without_flag(&text, "v"), MANIFEST);
-    }
-
-    #[test]
-    fn directories_are_mounted_once() {
-        let text =
-            with_mount(MANIFEST, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
-        assert_eq!(text.matches("/etc/kubernetes/encryption").count(), 2);
         assert_eq!(
-            with_mount(&text, "encryption", "/etc/kubernetes/encryption", "readOnly: true"),
-            text
+            with_address(&build_manifest("192.0.2.1"), "192.0.2.7"),
+            build_manifest("192.0.2.7")
+        );
+    }
+
+    #[test]
+    fn with_flag_replaces_existing_flag_or_adds_new_one() {
+        let yaml = with_flag(MANIFEST, "snapshot-count", "5");
+        assert_eq!(flag(&yaml, "snapshot-count"), Some("5"));
+        assert_eq!(yaml.lines().count(), MANIFEST.lines().count());
+
+        let yaml = with_flag(MANIFEST, "quota-backend-bytes", "7");
+        assert_eq!(flag(&yaml, "quota-backend-bytes"), Some("7"));
+        assert!(yaml.contains("    - etcd\n    - --quota-backend-bytes=7\n"));
+        assert_eq!(flag(&yaml, "name"), Some("node-1"));
+    }
+
+    #[test]
+    fn with_flag_quotes_value_to_prevent_yaml_injection() {
+        let yaml = with_flag(MANIFEST, "v", "1\n    image: other");
+        assert!(yaml.contains(r#"    - "--v=1\n    image: other""#), "{yaml}");
+        assert_eq!(with_flag(&yaml, "v", "2"), with_flag(MANIFEST, "v", "2"));
+        assert_eq!(without_flag(&yaml, "v"), MANIFEST);
+    }
+
+    #[test]
+    fn with_mount_is_idempotent() {
+        let yaml =
+            with_mount(MANIFEST, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
+        assert_eq!(yaml.matches("/etc/kubernetes/encryption").count(), 2);
+        assert_eq!(
+            with_mount(&yaml, "encryption", "/etc/kubernetes/encryption", "readOnly: true"),
+            yaml
         );
     }
 }

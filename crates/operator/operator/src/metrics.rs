@@ -16,51 +16,54 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
-/// Time for one scrape. Scrapes are served one after the other.
+/// Timeout of one scrape. Scrapes are served sequentially.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Counters<const N: usize> = Family<[(&'static str, &'static str); N], Counter>;
+type LabeledCounters<const N: usize> = Family<[(&'static str, &'static str); N], Counter>;
 
 #[derive(Default)]
+// RENAME Metrics=OperatorMetrics
 pub(crate) struct Metrics {
-    pub(crate) rounds: Counters<2>,
-    pub(crate) restarts: Counters<1>,
-    pub(crate) reverts: Counters<1>,
+    pub(crate) rounds: LabeledCounters<2>,
+    pub(crate) restarts: LabeledCounters<1>,
+    pub(crate) reverts: LabeledCounters<1>,
     pub(crate) is_controller: Gauge,
     pub(crate) last_backup: Gauge,
 }
 
 impl Metrics {
     pub(crate) fn registry(&self) -> Registry {
-        let mut all = Registry::with_prefix("mainstay_operator");
-        all.register(
+        let mut registry = Registry::with_prefix("mainstay_operator");
+        registry.register(
             "rounds",
             "Total number of reconciliation rounds, by role and result",
             self.rounds.clone(),
         );
-        all.register(
+        registry.register(
             "restarts",
             "Total number of restarts for a new revision on this host",
             self.restarts.clone(),
         );
-        all.register(
+        registry.register(
             "failed_revisions",
             "Total number of revisions that failed on this host",
             self.reverts.clone(),
         );
-        all.register(
+        registry.register(
             "is_controller",
             "1 if this operator is the controller",
             self.is_controller.clone(),
         );
-        let name = "last_backup_timestamp_seconds";
-        let help = "Time of this host's newest backup";
-        all.register(name, help, self.last_backup.clone());
-        all
+        registry.register(
+            "last_backup_timestamp_seconds",
+            "Time of this host's newest backup",
+            self.last_backup.clone(),
+        );
+        registry
     }
 }
 
-/// Serves `/metrics` for ever. The operator also works without a listener.
+/// Serves `/metrics` forever. A bind failure is only logged, as the operator works without metrics.
 pub(crate) async fn listen(address: SocketAddr, registry: Registry) {
     match TcpListener::bind(address).await {
         Ok(listener) => serve(listener, Arc::new(registry)).await,
@@ -76,12 +79,13 @@ async fn serve(listener: TcpListener, registry: Arc<Registry>) {
             tokio::time::sleep(SCRAPE_TIMEOUT).await;
             continue;
         };
+
         let service = service_fn(|request: hyper::Request<_>| {
             std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &registry)))
         });
         let mut http = http1::Builder::new();
         let connection = http.keep_alive(false).serve_connection(TokioIo::new(socket), service);
-        // A scraper that fails sees that itself.
+        // Errors need no logging, because the scraper sees them itself.
         let _ = tokio::time::timeout(SCRAPE_TIMEOUT, connection).await;
     }
 }
@@ -90,9 +94,11 @@ fn respond(path: &str, registry: &Registry) -> Response<String> {
     let mut response = Response::new(String::new());
     if path == "/metrics" {
         prometheus_client::encoding::text::encode(response.body_mut(), registry)
-            .expect("a String takes all text");
-        let format = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-        response.headers_mut().insert(CONTENT_TYPE, format.parse().expect("the text is ASCII"));
+            .expect("writing to a String cannot fail");
+        let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, content_type.parse().expect("the content type is ASCII"));
     } else {
         *response.status_mut() = StatusCode::NOT_FOUND;
     }
@@ -106,15 +112,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn metrics_are_served() {
+    async fn operator_serves_metrics_only_at_metrics_path() {
         let metrics = Metrics::default();
-        let listener = TcpListener::bind("127.0.0.1:0").await;
-        let listener = listener.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, Arc::new(metrics.registry())));
+
         metrics.restarts.get_or_create(&[("component", "etcd")]).inc();
-        let text = http_get(&url, &Options::default(), "/metrics").await.unwrap();
-        assert!(text.contains("mainstay_operator_restarts_total{component=\"etcd\"} 1"), "{text}");
+        let body = http_get(&url, &Options::default(), "/metrics").await.unwrap();
+        assert!(body.contains("mainstay_operator_restarts_total{component=\"etcd\"} 1"), "{body}");
         assert!(http_get(&url, &Options::default(), "/").await.is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Stored values: which key they have, and how they get another one.
+//! Re-encryption: finds out which key encrypts each stored value, and rewrites outdated values.
 
 use std::collections::BTreeSet;
 
@@ -14,38 +14,45 @@ use crate::context::{Context, Round};
 use crate::error::{EncryptionObstacle, Result};
 use crate::{crash, keys, kinds};
 
-/// Values that are written at the same time.
-const PARALLEL: usize = 8;
-/// Values that one round writes. Rollouts and conditions wait for the end of the round.
-const BATCH: usize = 2000;
+/// Maximum number of objects that are rewritten concurrently.
+const CONCURRENT_WRITES_MAX: usize = 8;
+/// Limits the duration of a round, because rollouts and conditions wait for it to finish.
+const REWRITES_PER_ROUND_MAX: usize = 2000;
 
-/// Values of all encrypted resources.
-pub(crate) struct Stored {
+/// The result of scanning the stored values of all encrypted resources.
+pub(crate) struct EncryptionScan {
+    /// The providers that wrote at least one value.
+    // RENAME forms=providers
     pub(crate) forms: BTreeSet<Provider>,
-    /// Keys of etcd whose values have another form than the writer's, at most [`BATCH`].
+    /// Up to [`REWRITES_PER_ROUND_MAX`] etcd keys whose values do not use the write provider.
+    // RENAME others=outdated_keys
     pub(crate) others: Vec<String>,
     /// Revision of the last read.
     pub(crate) revision: i64,
 }
 
-/// Checks that each API server shows the hash of exactly this encryption file.
+/// Checks that every API server reports the hash of the current encryption file in its metrics.
+// RENAME check_loaded=check_encryption_file_loaded
 pub(crate) async fn check_loaded(context: &Context, round: &Round) -> Result<()> {
-    // Metrics are long, and the servers that remain during a restart have enough to do.
+    // Wait for a rollout to finish: metrics are large, and the remaining servers are already busy.
     let nodes = round.view.rollouts.get(&Component::ApiServer).map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
         return Err(EncryptionObstacle::Rollout(name.clone()).into());
     }
     let (_, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
-    let slices = round.server.call(|client| async {
-        let of_api = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
-        Api::<EndpointSlice>::namespaced(client, "default").list(&of_api).await
+
+    // An API server that belongs to no Node would escape the check below.
+    let endpoint_slices = round.server.call(|client| async {
+        let selector = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
+        Api::<EndpointSlice>::namespaced(client, "default").list(&selector).await
     });
-    let endpoints = slices.await?.into_iter().flat_map(|slice| slice.endpoints);
+    let endpoints = endpoint_slices.await?.into_iter().flat_map(|slice| slice.endpoints);
     for address in endpoints.filter_map(|endpoint| endpoint.addresses.into_iter().next()) {
-        if !round.addresses.values().any(|known| *known == address) {
+        if !round.addresses.values().any(|node_address| *node_address == address) {
             return Err(EncryptionObstacle::UnknownApiServer(address).into());
         }
     }
+
     for node in round.view.hosts.keys() {
         let address =
             round.addresses.get(node).ok_or_else(|| EncryptionObstacle::NoAddress(node.clone()))?;
@@ -62,81 +69,98 @@ pub(crate) async fn check_loaded(context: &Context, round: &Round) -> Result<()>
 }
 
 /// Returns the prefixes of the encrypted resources in etcd.
-fn prefixes() -> impl Iterator<Item = String> {
+fn encrypted_prefixes() -> impl Iterator<Item = String> {
     kinds::encrypted_resources().map(|resource| match resource.split_once('.') {
         Some((plural, group)) => format!("/registry/{group}/{plural}/"),
         None => format!("/registry/{resource}/"),
     })
 }
 
-/// Reads the form of every value from etcd itself.
-pub(crate) async fn read(context: &Context, round: &Round, writer: Provider) -> Result<Stored> {
+/// Reads the encrypted resources directly from etcd, and detects the provider of each value.
+// RENAME read=scan_stored_values
+pub(crate) async fn read(
+    context: &Context,
+    round: &Round,
+    write_provider: Provider,
+) -> Result<EncryptionScan> {
     let (endpoint, _) = context.member_list(&round.addresses).await?;
-    let mut stored = Stored { forms: BTreeSet::new(), others: Vec::new(), revision: 0 };
-    for prefix in prefixes() {
+    let mut scan = EncryptionScan { forms: BTreeSet::new(), others: Vec::new(), revision: 0 };
+    for prefix in encrypted_prefixes() {
         let visit = |key: &[u8], value: &[u8]| {
-            let form = keys::form(value);
-            stored.forms.insert(form);
-            if form != writer && stored.others.len() < BATCH {
-                stored.others.push(String::from_utf8_lossy(key).into_owned());
+            let provider = keys::form(value);
+            scan.forms.insert(provider);
+            if provider != write_provider && scan.others.len() < REWRITES_PER_ROUND_MAX {
+                scan.others.push(String::from_utf8_lossy(key).into_owned());
             }
         };
-        stored.revision = context.etcd.read_all(&endpoint, &prefix, visit).await?;
+        scan.revision = context.etcd.read_all(&endpoint, &prefix, visit).await?;
     }
-    // Each cluster has ConfigMaps, so an empty response proves nothing.
-    if stored.forms.is_empty() {
+
+    // Every cluster has ConfigMaps, so finding nothing means that they are stored elsewhere.
+    if scan.forms.is_empty() {
         return Err(EncryptionObstacle::OtherPrefix.into());
     }
-    Ok(stored)
+    Ok(scan)
 }
 
-/// Returns the path in the API of a key in etcd.
+/// Converts an etcd key to the URL path of its object in the Kubernetes API.
 fn api_path(key: &str) -> Option<String> {
     let mut parts = key.strip_prefix("/registry/")?.split('/');
-    let first = parts.next()?;
-    let (group, plural) = if first.contains('.') {
-        (format!("/apis/{first}/v1"), parts.next()?)
+    let first_segment = parts.next()?;
+    let (group_path, plural) = if first_segment.contains('.') {
+        (format!("/apis/{first_segment}/v1"), parts.next()?)
     } else {
-        ("/api/v1".to_owned(), first)
+        ("/api/v1".to_owned(), first_segment)
     };
     match (parts.next()?, parts.next()) {
-        (namespace, Some(name)) => Some(format!("{group}/namespaces/{namespace}/{plural}/{name}")),
-        (name, None) => Some(format!("{group}/{plural}/{name}")),
+        (namespace, Some(name)) => {
+            Some(format!("{group_path}/namespaces/{namespace}/{plural}/{name}"))
+        }
+        (name, None) => Some(format!("{group_path}/{plural}/{name}")),
     }
 }
 
-/// Writes each object back as it is, which stores it in the writer's form.
+/// Writes each object back unchanged, which makes the API server store it with the write provider.
 ///
 /// # Errors
-/// An API server refuses or does not answer. The next round begins again.
+/// Fails if the API server rejects an object or does not respond. The next round starts over.
+// RENAME rewrite=rewrite_objects
 pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<()> {
     info!("re-encrypting {} values with another key", keys.len());
-    let writes: Vec<_> = keys.iter().map(|key| rewrite_one(server, key)).collect();
-    let mut writes = stream::iter(writes).buffer_unordered(PARALLEL);
-    // An object that a webhook refuses must not keep the others in their old form.
-    let mut refused = None;
-    while let Some(written) = writes.next().await {
-        refused = refused.or(written?);
+    let writes: Vec<_> = keys.iter().map(|key| rewrite_object(server, key)).collect();
+    let mut writes = stream::iter(writes).buffer_unordered(CONCURRENT_WRITES_MAX);
+
+    // Continue after a rejection, so that one object blocked by a webhook does not block the rest.
+    let mut first_rejection = None;
+    while let Some(result) = writes.next().await {
+        first_rejection = first_rejection.or(result?);
     }
+
     crash::after(keys);
-    refused.map_or(Ok(()), |why| Err(why.into()))
+    first_rejection.map_or(Ok(()), |obstacle| Err(obstacle.into()))
 }
 
-/// Returns the reason if the API refuses this object. An API that does not answer is an error.
-async fn rewrite_one(server: &Server, key: &str) -> Result<Option<EncryptionObstacle>> {
+/// Rewrites one object. Returns the obstacle if the API server rejects it, and an error if the
+/// server does not respond.
+async fn rewrite_object(server: &Server, key: &str) -> Result<Option<EncryptionObstacle>> {
     let path = api_path(key).ok_or_else(|| EncryptionObstacle::NoObject(key.to_owned()))?;
     let (collection, name) = path.rsplit_once('/').unwrap_or_default();
-    // The object stays text, so that no field is lost which our types lack.
-    let written = server.call(|client| async move {
-        let objects = kube::core::Request::new(collection);
-        let get = objects.get(name, &GetParams::default()).map_err(kube::Error::BuildRequest)?;
-        let put =
-            objects.replace(name, &PostParams::default(), client.request_text(get).await?.into());
-        client.request_text(put.map_err(kube::Error::BuildRequest)?).await
+
+    // Keep the object as text, because deserializing it would drop unknown fields.
+    let round_trip = server.call(|client| async move {
+        let builder = kube::core::Request::new(collection);
+        let get_request =
+            builder.get(name, &GetParams::default()).map_err(kube::Error::BuildRequest)?;
+        let body = client.request_text(get_request).await?;
+        let put_request = builder
+            .replace(name, &PostParams::default(), body.into())
+            .map_err(kube::Error::BuildRequest)?;
+        client.request_text(put_request).await
     });
-    match written.await {
+
+    match round_trip.await {
         Ok(_) => Ok(None),
-        // Another writer has stored it in the new form already, or deleted it.
+        // Another writer has already stored the object with the new provider, or deleted it.
         Err(error) if error.is_conflict() || error.is_missing() => Ok(None),
         Err(error @ ApiError::Refused(..)) => {
             Ok(Some(EncryptionObstacle::RewriteRefused(path, error)))
@@ -145,13 +169,15 @@ async fn rewrite_one(server: &Server, key: &str) -> Result<Option<EncryptionObst
     }
 }
 
-/// Removes plain values from etcd's history and from free pages, which every snapshot copies.
+/// Removes unencrypted values from etcd's history and free pages, both of which snapshots include.
+// RENAME forget=purge_plaintext
 pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<()> {
     let members = round.view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
     if let Some(holder) = &round.view.restart.holder {
         return Err(EncryptionObstacle::Restart(holder.host.clone()).into());
     }
-    // A host with a target may take the lock at any moment. New targets wait for this controller.
+    // A host with a target revision could take the restart lock at any moment. No new target can
+    // appear meanwhile, because only this controller assigns them.
     let nodes = round.view.rollouts.get(&Component::Etcd).map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
         return Err(EncryptionObstacle::EtcdRollout(name.clone()).into());
@@ -159,19 +185,22 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
     if members.iter().any(|member| !member.healthy || member.learner) {
         return Err(EncryptionObstacle::MembersNotVoting.into());
     }
+
     info!("removing unencrypted values from etcd's history");
-    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
-    // A compaction waits only for the rows of the member that is asked, and needs a new revision.
-    for (member, revision) in others.iter().chain(&leader).zip(revision..) {
-        let client = round.clients.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
-        context.etcd.compact(client, revision).await?;
-        // Defragmentation blocks an upstream member's etcd, so the quorum needs all others.
-        for other in round.clients.values() {
-            if !context.etcd.is_healthy(other).await {
-                return Err(EncryptionObstacle::MemberUnhealthy(other.clone()).into());
+    let (leader, followers): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
+    // A physical compaction waits only for the member that receives it, so each member gets its
+    // own. Every compaction needs a higher revision than the previous one.
+    for (member, revision) in followers.iter().chain(&leader).zip(revision..) {
+        let client_url =
+            round.clients.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
+        context.etcd.compact(client_url, revision).await?;
+        // Defragmentation blocks an upstream member, so all other members must be healthy.
+        for endpoint in round.clients.values() {
+            if !context.etcd.is_healthy(endpoint).await {
+                return Err(EncryptionObstacle::MemberUnhealthy(endpoint.clone()).into());
             }
         }
-        context.etcd.defragment(client).await?;
+        context.etcd.defragment(client_url).await?;
     }
     Ok(())
 }
@@ -182,27 +211,33 @@ mod tests {
     use crate::context::tests::{offline, with_target};
 
     #[test]
-    fn keys_of_etcd_lead_to_objects() {
-        let path = |key| api_path(key).unwrap();
-        assert_eq!(path("/registry/secrets/default/s1"), "/api/v1/namespaces/default/secrets/s1");
+    fn api_path_maps_etcd_keys_to_object_urls() {
+        let to_path = |key| api_path(key).unwrap();
         assert_eq!(
-            path("/registry/route.openshift.io/routes/a/b"),
+            to_path("/registry/secrets/default/s1"),
+            "/api/v1/namespaces/default/secrets/s1"
+        );
+        assert_eq!(
+            to_path("/registry/route.openshift.io/routes/a/b"),
             "/apis/route.openshift.io/v1/namespaces/a/routes/b"
         );
         assert_eq!(
-            path("/registry/oauth.openshift.io/oauthaccesstokens/x"),
+            to_path("/registry/oauth.openshift.io/oauthaccesstokens/x"),
             "/apis/oauth.openshift.io/v1/oauthaccesstokens/x"
         );
         assert_eq!(api_path("/other/secrets/a/b"), None);
-        assert!(prefixes().any(|prefix| prefix == "/registry/route.openshift.io/routes/"));
+        assert!(
+            encrypted_prefixes().any(|prefix| prefix == "/registry/route.openshift.io/routes/")
+        );
     }
 
     #[tokio::test]
-    async fn defragmentation_waits_for_a_host_that_may_take_the_lock() {
+    async fn defragmentation_waits_for_pending_etcd_rollout() {
         let (context, mut round) = offline("defragmentation");
         forget(&context, &round, 1).await.unwrap();
+
         with_target(&mut round, "b");
-        let why = forget(&context, &round, 1).await.unwrap_err().to_string();
-        assert!(why.contains("new revision of etcd on b"), "{why}");
+        let message = forget(&context, &round, 1).await.unwrap_err().to_string();
+        assert!(message.contains("new revision of etcd on b"), "{message}");
     }
 }

@@ -1,7 +1,7 @@
-//! Backup and restore on a control plane host, which an administrator runs by hand.
+//! Backup and restore commands that an administrator runs manually on a control plane host.
 //!
-//! The scripts of the same names in `deploy/` only call these commands. Their output follows the
-//! runbooks of OpenShift. `docs/kubeadm.md` and `docs/openshift.md` have the whole procedures.
+//! The scripts of the same names in `deploy/` are thin wrappers around them. The output matches
+//! OpenShift's runbooks. `docs/kubeadm.md` and `docs/openshift.md` describe the full procedures.
 
 mod backup;
 mod from_archive;
@@ -19,40 +19,42 @@ use clap::{Args, Subcommand};
 
 use host::{Host, Layout, warn};
 
-const ENVIRONMENT: &str =
+const ENVIRONMENT_HELP: &str =
     "Set ETCDCTL, ETCDUTL and CRICTL to the paths of those binaries if they are not in PATH.";
 
 #[derive(Clone, Debug, Subcommand)]
+// RENAME Runbook=RunbookCommand
 pub(crate) enum Runbook {
     /// Back up etcd and the static pods of this host.
     ///
     /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
     /// Uses the certificates in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
-    #[command(after_help = ENVIRONMENT)]
+    #[command(after_help = ENVIRONMENT_HELP)]
     ClusterBackup(ClusterBackup),
     /// Save and check a snapshot of kubeadm's etcd on this host.
-    #[command(after_help = ENVIRONMENT)]
+    #[command(after_help = ENVIRONMENT_HELP)]
     KubeadmBackup(KubeadmBackup),
     /// Restore a backup as a single-member cluster on this host.
     ///
     /// Everything is checked before anything is stopped, and old data is only moved. After a
     /// failure the command prints how to roll back. Uses the certificates in ETCDCTL_CACERT,
     /// ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
-    #[command(visible_alias = "kubeadm-restore", after_help = ENVIRONMENT)]
+    #[command(visible_alias = "kubeadm-restore", after_help = ENVIRONMENT_HELP)]
     ClusterRestore(Restore),
     /// Wait until kubeadm's etcd process has exited. Used when a restore is rolled back.
     #[command(hide = true)]
-    WaitForEtcdToStop(Root),
+    WaitForEtcdToStop(HostRootArgs),
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Root {
+pub(crate) struct HostRootArgs {
     /// Root directory of the host's file system.
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
 }
 
 #[derive(Clone, Debug, Args)]
+// RENAME ClusterBackup=ClusterBackupArgs
 pub(crate) struct ClusterBackup {
     /// Directory to write to. Each backup needs its own.
     #[arg(value_name = "DIR")]
@@ -61,10 +63,11 @@ pub(crate) struct ClusterBackup {
     #[arg(long, value_name = "URL", default_value = host::ENDPOINT)]
     endpoint: String,
     #[command(flatten)]
-    host: Root,
+    host: HostRootArgs,
 }
 
 #[derive(Clone, Debug, Args)]
+// RENAME KubeadmBackup=KubeadmBackupArgs
 pub(crate) struct KubeadmBackup {
     /// File to write, which must not exist.
     file: PathBuf,
@@ -81,10 +84,11 @@ pub(crate) struct KubeadmBackup {
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     #[command(flatten)]
-    host: Root,
+    host: HostRootArgs,
 }
 
 #[derive(Clone, Debug, Args)]
+// RENAME Restore=ClusterRestoreArgs
 pub(crate) struct Restore {
     /// Directory written by cluster-backup or, under kubeadm, a snapshot file.
     #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "moment", "timeline", "lost"])]
@@ -115,7 +119,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
-    #[arg(long, value_name = "DIR", value_parser = plain_path)]
+    #[arg(long, value_name = "DIR", value_parser = parse_plain_path)]
     data_dir: Option<String>,
     /// Under kubeadm: raise the revision by N (default: up to 10,000 per second since 1970).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
@@ -123,14 +127,14 @@ pub(crate) struct Restore {
     /// Manifest of the restore-etcd pod (default: the host's own).
     #[arg(long, value_name = "FILE")]
     restore_pod: Option<PathBuf>,
-    #[arg(long, hide = true, value_parser = other_directory)]
+    #[arg(long, hide = true, value_parser = reject_to_flag)]
     to: Option<String>,
     #[command(flatten)]
-    host: Root,
+    host: HostRootArgs,
 }
 
-/// Accepts a path that needs no quotes in a manifest.
-fn plain_path(text: &str) -> anyhow::Result<String> {
+/// Parses an absolute path that can be written to a manifest without quoting.
+fn parse_plain_path(text: &str) -> anyhow::Result<String> {
     let path = text.trim_end_matches('/');
     let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
     ensure!(
@@ -140,15 +144,16 @@ fn plain_path(text: &str) -> anyhow::Result<String> {
     Ok(path.to_owned())
 }
 
-fn other_directory(_: &str) -> anyhow::Result<String> {
+fn reject_to_flag(_: &str) -> anyhow::Result<String> {
     bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
 }
 
 impl Runbook {
     /// Runs the command. The exit code is 1 after a failure, and 130 after SIGINT or SIGTERM.
     pub(crate) fn run(&self) -> ExitCode {
-        // The files hold every Secret of the cluster.
+        // The files written here contain all of the cluster's Secrets.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+
         let (Runbook::ClusterBackup(ClusterBackup { host, .. })
         | Runbook::KubeadmBackup(KubeadmBackup { host, .. })
         | Runbook::ClusterRestore(Restore { host, .. })
@@ -160,19 +165,19 @@ impl Runbook {
                 return ExitCode::FAILURE;
             }
         };
+
         let result = match self {
-            Runbook::ClusterBackup(options) => backup::cluster(&host, options),
-            Runbook::KubeadmBackup(options) => backup::kubeadm(&host, options),
-            Runbook::ClusterRestore(options) => match (&options.backup, &options.archive) {
-                (Some(backup), _) => restore::run(&host, options, backup),
-                (None, url) => {
-                    from_archive::run(&host, options, url.as_deref().unwrap_or_default())
-                }
+            Runbook::ClusterBackup(args) => backup::cluster(&host, args),
+            Runbook::KubeadmBackup(args) => backup::kubeadm(&host, args),
+            Runbook::ClusterRestore(args) => match (&args.backup, &args.archive) {
+                (Some(backup), _) => restore::run(&host, args, backup),
+                (None, url) => from_archive::run(&host, args, url.as_deref().unwrap_or_default()),
             },
             Runbook::WaitForEtcdToStop(_) => {
                 restore::wait_for_stop(&host, Layout::Kubeadm, "etcd", u32::MAX)
             }
         };
+
         let Err(error) = result else { return ExitCode::SUCCESS };
         warn(format_args!("{error:#}"));
         ExitCode::from(if host.check_signals().is_err() { 130 } else { 1 })

@@ -1,12 +1,14 @@
-//! Command `supervise`: runs one member, and keeps it in its cluster (`docs/design/supervisor.md`).
+//! The `supervise` command runs one member and keeps it in its cluster
+//! (`docs/design/supervisor.md`).
 //!
-//! Each round looks at the cluster and carries out one step of [`next_step`]. A directory that has a
-//! member of this address starts at once, without a call to others. The member only ever starts on a
-//! directory with a log, so it neither founds nor joins by its own flags.
+//! Each round observes the cluster and executes the step chosen by [`next_step`]. If the data
+//! directory holds a member with this host's address, it starts immediately, without contacting
+//! other hosts. The member is only started on a directory that has a WAL, so its own flags never
+//! cause it to bootstrap or join a cluster.
 
 mod address;
+mod bootstrap;
 mod data_dir;
-mod founding;
 mod hosts;
 mod process;
 mod settings;
@@ -30,29 +32,32 @@ pub(crate) use settings::Flags;
 use settings::Settings;
 use stateful_set::StatefulSet;
 
-/// Time between two rounds while something is under way, and at rest.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between rounds while a change is in progress.
+const ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between rounds while there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which a reason to wait is logged again, and a member that failed gets another try.
-const REPEAT: Duration = Duration::from_secs(60);
-/// Time that a surplus member waits for its removal. The chart's grace period is longer.
+/// Interval at which a failed member is retried, and an unchanged wait message is logged again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a surplus member waits to be removed. The Helm chart's grace period is longer.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 
-const REQUEST_IGNORED: &str = "the request is ignored: this host does not offer a recovery now";
+const RECOVERY_IGNORED_MESSAGE: &str =
+    "the request is ignored: this host does not offer a recovery now";
 
-/// Runs until a signal comes or the member exits, and returns the member's exit code.
+/// Runs until a stop signal arrives or the member exits, and returns the member's exit code.
 pub(crate) fn run(flags: &Flags) -> ExitCode {
-    let supervise = async {
+    let main_task = async {
         let mut signals = StopSignals::listen()?;
         let settings = Settings::new(flags)?;
         let mut supervisor = Supervisor::new(&settings)?;
         tokio::select! {
-            exit = supervisor.supervise() => exit,
+            result = supervisor.supervise() => result,
             _ = signals.recv() => supervisor.shut_down().await,
         }
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(supervise)) {
+    match runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(main_task)) {
         Ok(code) => code,
         Err(error) => {
             error!("{error:#}");
@@ -63,22 +68,26 @@ pub(crate) fn run(flags: &Flags) -> ExitCode {
 
 struct Supervisor<'a> {
     settings: &'a Settings<'a>,
-    data: DataDir,
+    data_dir: DataDir,
     hosts: Hosts<'a>,
     stateful_set: Option<StatefulSet>,
-    /// Why the size could not be read.
+    /// The last error from reading the StatefulSet's replica count.
     api_error: String,
     member: Option<Process>,
-    /// Whether this process has seen that authentication is on. An administrator may turn it off.
+    /// Whether authentication has been set up. This is done only once per process, so that an
+    /// administrator can disable it afterwards.
     has_seen_auth: bool,
-    /// The last message about waiting, and its time.
-    logged: (String, Instant),
+    last_wait_message: String,
+    last_wait_logged_at: Instant,
 }
 
-/// Why the rounds beside a member have ended.
-enum End {
+/// Why a monitored member is no longer running.
+enum MemberStopReason {
+    /// The process exited by itself.
     Exited(ExitStatus),
+    /// It was stopped because it had been removed from the cluster.
     Removed,
+    /// It was stopped for a recovery, which may have failed.
     Recovered,
 }
 
@@ -86,7 +95,7 @@ impl<'a> Supervisor<'a> {
     fn new(settings: &'a Settings<'a>) -> Result<Supervisor<'a>> {
         Ok(Supervisor {
             settings,
-            data: DataDir::new(&settings.member.data_dir),
+            data_dir: DataDir::new(&settings.member.data_dir),
             hosts: Hosts::new(settings),
             stateful_set: settings
                 .flags
@@ -97,28 +106,29 @@ impl<'a> Supervisor<'a> {
             api_error: String::new(),
             member: None,
             has_seen_auth: false,
-            logged: (String::new(), Instant::now()),
+            last_wait_message: String::new(),
+            last_wait_logged_at: Instant::now(),
         })
     }
 
     async fn supervise(&mut self) -> Result<ExitCode> {
-        if self.data.has_member()?
-            && let Some(id) = address::foreign_member(self.settings, &self.data)?
+        if self.data_dir.has_member()?
+            && let Some(id) = address::foreign_member(self.settings, &self.data_dir)?
         {
-            self.run_before_member(Volume::Foreign(id.0)).await?;
+            self.prepare_data_dir(Volume::Foreign(id.0)).await?;
         }
 
         loop {
-            if !self.data.has_member()? {
-                self.run_before_member(self.data.volume()?).await?;
+            if !self.data_dir.has_member()? {
+                self.prepare_data_dir(self.data_dir.volume()?).await?;
                 continue;
             }
 
             self.start_member()?;
-            let volume = match self.run_beside_member().await? {
-                End::Recovered => continue,
-                End::Removed => Volume::Unusable,
-                End::Exited(status) => match self.volume_after_exit(status).await {
+            let volume = match self.monitor_member().await? {
+                MemberStopReason::Recovered => continue,
+                MemberStopReason::Removed => Volume::Unusable,
+                MemberStopReason::Exited(status) => match self.volume_after_exit(status).await {
                     Some(volume) => volume,
                     None => return Ok(process::exit_code(status)),
                 },
@@ -129,13 +139,13 @@ impl<'a> Supervisor<'a> {
                      once the others have a quorum"
                 );
             }
-            self.run_before_member(volume).await?;
+            self.prepare_data_dir(volume).await?;
         }
     }
 
     fn start_member(&mut self) -> Result<()> {
-        // A request from before this start may be about another situation.
-        self.data.take_recovery_request();
+        // Discard any earlier recovery request, which may refer to a different situation.
+        self.data_dir.take_recovery_request();
         let command = &self.settings.flags.command;
         self.member = Some(Process::start(Command::new(&command[0]).args(&command[1..]))?);
         Ok(())
@@ -148,144 +158,175 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Waits until the directory has a member that is worth starting.
-    async fn run_before_member(&mut self, volume: Volume) -> Result<()> {
+    /// Runs rounds while no member is running, until the data directory holds one worth starting.
+    async fn prepare_data_dir(&mut self, volume: Volume) -> Result<()> {
         let start = Instant::now();
         let may_retry = !matches!(volume, Volume::Foreign(_));
-        // An earlier request may have been copied with the volume.
-        self.data.take_recovery_request();
-        // This also fails if another process runs a member here.
-        let answering = self.hosts.answer_with(volume, &self.data)?;
+        // Discard any earlier recovery request, which may have been copied with the volume.
+        self.data_dir.take_recovery_request();
+        // Binding the peer port also ensures that no other process runs a member on this host.
+        let state_server = self.hosts.answer_with(volume, &self.data_dir)?;
+
         let rounds = async {
-            while !(may_retry && self.data.has_member()? && start.elapsed() > REPEAT) {
+            while !(may_retry && self.data_dir.has_member()? && start.elapsed() > RETRY_INTERVAL) {
                 let (view, quorum) = self.look(volume).await;
-                let step = match (next_step(&view), self.data.take_recovery_request()) {
+                let planned_step = next_step(&view);
+                let is_recovery_requested = self.data_dir.take_recovery_request();
+                let step = match (planned_step, is_recovery_requested) {
                     (Step::Start, _) => break,
                     (Step::Wait(Reason::OnlyForeignData), true) => Step::Found,
                     (step, true) => {
-                        warn!("{REQUEST_IGNORED}");
+                        warn!("{RECOVERY_IGNORED_MESSAGE}");
                         step
                     }
                     (step, false) => step,
                 };
-                match self.carry_out(&step, quorum.as_ref()).await {
+
+                match self.execute_step(&step, quorum.as_ref()).await {
                     Ok(()) if matches!(step, Step::Found | Step::Join { .. }) => break,
                     Ok(()) => {}
                     Err(error) => self.log_waiting(format!("{error:#}")),
                 }
-                sleep(INTERVAL).await;
+                sleep(ACTIVE_INTERVAL).await;
             }
             Ok(())
         };
+
         tokio::select! {
-            done = rounds => done,
-            never = answering => match never {},
+            result = rounds => result,
+            never = state_server => match never {},
         }
     }
 
-    async fn run_beside_member(&mut self) -> Result<End> {
-        let mut pause = INTERVAL;
+    /// Runs rounds while the member is running, until it exits or has to be stopped.
+    async fn monitor_member(&mut self) -> Result<MemberStopReason> {
+        let mut interval = ACTIVE_INTERVAL;
         loop {
             let member = self.member.as_mut().context("the member was started")?;
-            if let Ok(status) = timeout(pause, member.wait()).await {
+            if let Ok(status) = timeout(interval, member.wait()).await {
                 self.member = None;
-                return Ok(End::Exited(status?));
+                return Ok(MemberStopReason::Exited(status?));
             }
-            let Some((view, quorum)) = self.look_as_member().await else { continue };
+
+            let Some((view, quorum)) = self.observe_as_member().await else { continue };
             let step = next_step(&view);
-            pause = if step == Step::Rest { IDLE_INTERVAL } else { INTERVAL };
-            match (&step, self.data.take_recovery_request()) {
-                (Step::Stop, _) => return self.stop_member().await.map(|_| End::Removed),
+            interval = if step == Step::Rest { IDLE_INTERVAL } else { ACTIVE_INTERVAL };
+
+            let is_recovery_requested = self.data_dir.take_recovery_request();
+            match (&step, is_recovery_requested) {
+                (Step::Stop, _) => {
+                    self.stop_member().await?;
+                    return Ok(MemberStopReason::Removed);
+                }
                 (Step::Wait(Reason::QuorumLost(_)), true) => return self.recover().await,
                 (_, true) => {
-                    warn!("{REQUEST_IGNORED}")
+                    warn!("{RECOVERY_IGNORED_MESSAGE}")
                 }
                 _ => {}
             }
-            if let Err(error) = self.carry_out(&step, quorum.as_ref()).await {
+
+            if let Err(error) = self.execute_step(&step, quorum.as_ref()).await {
                 self.log_waiting(format!("{error:#}"));
             }
         }
     }
 
-    /// Returns what an exit has shown about the directory, or `None` if it has shown nothing.
+    /// Classifies the volume after the member has exited, or returns `None` if it is not the cause.
     async fn volume_after_exit(&mut self, status: ExitStatus) -> Option<Volume> {
         match status.code().and_then(|code| u8::try_from(code).ok()) {
             Some(EXIT_REPLACE) => Some(Volume::Unusable),
-            Some(EXIT_DIVERGED) => Some(Volume::Diverged(self.data.owner().ok()?.member.0)),
+            Some(EXIT_DIVERGED) => Some(Volume::Diverged(self.data_dir.owner().ok()?.member.0)),
             _ => {
-                let (view, _) = self.look_as_member().await?;
+                let (view, _) = self.observe_as_member().await?;
                 (next_step(&view) == Step::Stop).then_some(Volume::Unusable)
             }
         }
     }
 
-    async fn recover(&mut self) -> Result<End> {
+    async fn recover(&mut self) -> Result<MemberStopReason> {
         self.stop_member().await?;
-        match self.data.recover().await {
+        match self.data_dir.recover().await {
             Ok(()) => warn!("the cluster is recovered"),
             Err(error) => error!("the cluster is not recovered: {error:#}"),
         }
-        Ok(End::Recovered)
+        Ok(MemberStopReason::Recovered)
     }
 
-    /// Stops the member. A surplus one serves until it was removed.
+    /// Stops the member. A surplus member first keeps serving until it has been removed.
     async fn shut_down(&mut self) -> Result<ExitCode> {
-        let leave = async {
+        let leave_cluster = async {
             while self.member.as_mut().is_some_and(Process::runs) && self.is_surplus().await {
-                let Some((view, quorum)) = self.look_as_member().await else { return };
+                let Some((view, quorum)) = self.observe_as_member().await else { return };
                 if !must_leave(&view) {
                     return;
                 }
-                if let Err(error) = self.carry_out(&next_step(&view), quorum.as_ref()).await {
+                if let Err(error) = self.execute_step(&next_step(&view), quorum.as_ref()).await {
                     self.log_waiting(format!("{error:#}"));
                 }
-                sleep(INTERVAL).await;
+                sleep(ACTIVE_INTERVAL).await;
             }
         };
-        if timeout(LEAVE_TIMEOUT, leave).await.is_err() {
+
+        if timeout(LEAVE_TIMEOUT, leave_cluster).await.is_err() {
             warn!("this member is stopping although it was not removed from the cluster");
         }
         self.stop_member().await
     }
 
-    async fn size(&mut self) -> Option<usize> {
-        match &self.stateful_set {
-            Some(set) => {
-                set.replicas().await.map_err(|why| self.api_error = format!("{why:#}")).ok()
+    /// Returns how many hosts should be members, or `None` if the StatefulSet cannot be read.
+    async fn desired_size(&mut self) -> Option<usize> {
+        let Some(stateful_set) = &self.stateful_set else {
+            return Some(self.settings.hosts.len());
+        };
+        match stateful_set.replicas().await {
+            Ok(replicas) => Some(replicas),
+            Err(error) => {
+                self.api_error = format!("{error:#}");
+                None
             }
-            None => Some(self.settings.hosts.len()),
         }
     }
 
+    /// Returns whether a scale-down excludes this host. Scaling to zero removes no members.
     async fn is_surplus(&mut self) -> bool {
-        self.size().await.is_some_and(|size| (1..=self.settings.own).contains(&size))
+        self.desired_size().await.is_some_and(|size| (1..=self.settings.own).contains(&size))
     }
 
-    /// Looks at the cluster of this host's member. Returns `None` while its log cannot be read.
-    async fn look_as_member(&mut self) -> Option<(View, Option<Quorum>)> {
-        let owner = self.data.owner().ok()?;
+    /// Observes the cluster on behalf of the local member. Returns `None` if its WAL cannot be
+    /// read, or belongs to a different cluster than the other members.
+    async fn observe_as_member(&mut self) -> Option<(View, Option<Quorum>)> {
+        let owner = self.data_dir.owner().ok()?;
         let (view, quorum) = self.look(Volume::Member(owner.member.0)).await;
-        if let Some(other) = quorum.as_ref().filter(|it| it.cluster != owner.cluster.0) {
-            let own = owner.cluster;
-            let other = ClusterId(other.cluster);
+        if let Some(quorum) = &quorum
+            && quorum.cluster != owner.cluster.0
+        {
+            let local_id = owner.cluster;
+            let remote_id = ClusterId(quorum.cluster);
             self.log_waiting(format!(
-                "this volume belongs to cluster {own}, and the other members to {other}. It may \
-                 be the last copy of its cluster. To join the others and keep it, rename the \
-                 directory `member` on it and restart this host"
+                "this volume belongs to cluster {local_id}, and the other members to {remote_id}. \
+                 It may be the last copy of its cluster. To join the others and keep it, rename \
+                 the directory `member` on it and restart this host"
             ));
             return None;
         }
         Some((view, quorum))
     }
 
+    // RENAME look=observe_cluster
     async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
-        let size = self.size().await;
+        let size = self.desired_size().await;
         let (mut view, quorum) = self.hosts.look(volume).await;
         view.size = size;
-        if let Some(set) = self.stateful_set.as_ref().filter(|_| volume == Volume::New) {
+
+        // An unreachable host without a volume claim cannot hold any data.
+        if volume == Volume::New
+            && let Some(stateful_set) = &self.stateful_set
+        {
             for (host, peer) in self.settings.hosts.iter().zip(&mut view.peers) {
-                if quorum.is_none() && *peer == Peer::Unknown && set.lacks_claim(&host.name).await {
+                if quorum.is_none()
+                    && *peer == Peer::Unknown
+                    && stateful_set.lacks_claim(&host.name).await
+                {
                     *peer = Peer::Absent;
                 }
             }
@@ -293,25 +334,30 @@ impl<'a> Supervisor<'a> {
         (view, quorum)
     }
 
-    async fn carry_out(&mut self, step: &Step, quorum: Option<&Quorum>) -> Result<()> {
+    async fn execute_step(&mut self, step: &Step, quorum: Option<&Quorum>) -> Result<()> {
         let Quorum { etcd, endpoint, cluster } = match (step, quorum) {
-            (Step::Wait(reason), _) => bail!(self.explain(reason)),
-            (Step::Found, _) => return founding::found(self.settings, &self.data).await,
+            (Step::Wait(reason), _) => bail!(self.explain_wait(reason)),
+            (Step::Found, _) => return bootstrap::found(self.settings, &self.data_dir).await,
             (_, quorum) => quorum.context("no member with a quorum responds")?,
         };
+
         match *step {
-            Step::Join { old } => {
-                // If the directory cannot be changed, the cluster stays as it is.
-                self.data.set_aside()?;
-                if let Some(old) = old {
-                    etcd.remove(endpoint, old).await.context("cannot remove the former member")?;
-                    info!("removed member {}, which this host ran before", MemberId(old));
+            Step::Join { old: old_id } => {
+                // Do this first, so that the cluster is unchanged if the directory is not writable.
+                self.data_dir.set_aside()?;
+                if let Some(old_id) = old_id {
+                    etcd.remove(endpoint, old_id)
+                        .await
+                        .context("cannot remove the former member")?;
+                    info!("removed member {}, which this host ran before", MemberId(old_id));
                 }
-                let url = self.settings.hosts[self.settings.own].peer_url.to_string();
-                let members = etcd.add_learner(endpoint, &url).await.context("cannot join yet")?;
-                let added = members.iter().find(|member| member.peer_ur_ls.contains(&url));
-                let id = MemberId(added.context("the response lacks the new member")?.id);
-                self.data.create_member(ClusterId(*cluster), id)?;
+
+                let peer_url = self.settings.hosts[self.settings.own].peer_url.to_string();
+                let members =
+                    etcd.add_learner(endpoint, &peer_url).await.context("cannot join yet")?;
+                let learner = members.iter().find(|member| member.peer_ur_ls.contains(&peer_url));
+                let id = MemberId(learner.context("the response lacks the new member")?.id);
+                self.data_dir.create_member(ClusterId(*cluster), id)?;
                 info!("joining as learner {id}");
             }
             Step::Promote(id) => {
@@ -336,19 +382,20 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
-    /// Returns the text for the log, with what an administrator can do.
+    /// Returns a log message that explains the wait and what an administrator can do about it.
     #[expect(clippy::too_many_lines, reason = "one message for each reason")]
-    fn explain(&self, reason: &Reason) -> String {
-        let names = |hosts: &[usize]| {
+    fn explain_wait(&self, reason: &Reason) -> String {
+        let join_names = |hosts: &[usize]| {
             let names = hosts.iter().map(|host| self.settings.hosts[*host].name.as_str());
             names.collect::<Vec<_>>().join(", ")
         };
-        if let Some(why) = self.hosts.refusal() {
+        if let Some(rejection) = self.hosts.refusal() {
             return format!(
-                "the members reject this supervisor: {why}. Check the root password (in the \
+                "the members reject this supervisor: {rejection}. Check the root password (in the \
                  chart: auth) and the client certificates"
             );
         }
+
         match reason {
             Reason::SizeUnknown => {
                 format!("cannot read the replicas of the StatefulSet: {}", self.api_error)
@@ -361,13 +408,13 @@ impl<'a> Supervisor<'a> {
             }
             Reason::NoUsableData => format!(
                 "no running host has a usable member. `etcdutl repair --data-dir {}` reports what \
-                 can be recovered here. Keep these volumes, which may be the last copy, and restore \
-                 any backup into new ones",
-                self.data.path().display()
+                 can be recovered here. Keep these volumes, which may be the last copy, and \
+                 restore any backup into new ones",
+                self.data_dir.path().display()
             ),
             Reason::RecoverOn(host) => format!(
                 "the quorum is lost. The log of {} shows the command that recovers the cluster",
-                names(&[*host])
+                join_names(&[*host])
             ),
             Reason::NoQuorum(hosts) if hosts.is_empty() => "waiting for a quorum".into(),
             Reason::RemovalUnsafe => {
@@ -376,29 +423,29 @@ impl<'a> Supervisor<'a> {
             Reason::NoCluster => format!(
                 "waiting for a cluster with a quorum to join. If none appears, read the log of a \
                  host that has its data, or that of {}",
-                names(&[0])
+                join_names(&[0])
             ),
             Reason::MayHoldData(hosts) => format!(
                 "no cluster with a quorum responds, and none is bootstrapped while {} may hold \
                  data. If this persists, start them and read their logs. Keep their volumes, \
                  which may be the last copy",
-                names(hosts)
+                join_names(hosts)
             ),
             Reason::NoQuorum(hosts) => format!(
-                "waiting for a quorum: {} do not respond. Start them. Only if their volumes are lost \
-                 permanently, start them with empty ones, never with older copies",
-                names(hosts)
+                "waiting for a quorum: {} do not respond. Start them. Only if their volumes are \
+                 lost permanently, start them with empty ones, never with older copies",
+                join_names(hosts)
             ),
             Reason::QuorumLost(hosts) => format!(
                 "the quorum is lost with the data of {}. To continue with the data of this \
                  member, which may lack the latest writes, run: {}",
-                names(hosts),
+                join_names(hosts),
                 self.recovery_command()
             ),
             Reason::Survivors(hosts) => format!(
                 "waiting for a quorum. The cluster's data is on {}, and may be the last copy: keep \
                  those volumes. If this persists, the log there shows what to do",
-                names(hosts)
+                join_names(hosts)
             ),
             Reason::ForeignData => {
                 "this volume belongs to another address. Once the other hosts have a quorum, its \
@@ -409,7 +456,7 @@ impl<'a> Supervisor<'a> {
             Reason::RestoreOn(host) => format!(
                 "this volume belongs to another address, and no host has a usable member. The log \
                  of {} shows the command that restores a separate cluster from the newest copy",
-                names(&[*host])
+                join_names(&[*host])
             ),
             Reason::OnlyForeignData => format!(
                 "this volume belongs to another address, and no host has a usable member. To \
@@ -433,14 +480,24 @@ impl<'a> Supervisor<'a> {
     }
 
     fn recovery_command(&self) -> String {
-        let exec = self.stateful_set.as_ref().map(|set| set.exec(&self.settings.member.name));
-        format!("{}touch {}", exec.unwrap_or_default(), self.data.recovery_request().display())
+        let exec_prefix = self
+            .stateful_set
+            .as_ref()
+            .map(|stateful_set| stateful_set.exec(&self.settings.member.name));
+        format!(
+            "{}touch {}",
+            exec_prefix.unwrap_or_default(),
+            self.data_dir.recovery_request().display()
+        )
     }
 
-    fn log_waiting(&mut self, text: String) {
-        if text != self.logged.0 || self.logged.1.elapsed() > REPEAT {
-            warn!("{text}");
-            self.logged = (text, Instant::now());
+    /// Logs `message`, unless the same message was logged within [`RETRY_INTERVAL`].
+    fn log_waiting(&mut self, message: String) {
+        if message != self.last_wait_message || self.last_wait_logged_at.elapsed() > RETRY_INTERVAL
+        {
+            warn!("{message}");
+            self.last_wait_message = message;
+            self.last_wait_logged_at = Instant::now();
         }
     }
 }

@@ -9,120 +9,143 @@ use super::host::{Host, MANIFESTS, Member, OTHERS, RESOURCES, program, say, show
 use super::{ClusterBackup, KubeadmBackup, resources};
 use crate::manifest;
 
-/// Writes a snapshot and the resources of the static pods, both or none.
-pub(super) fn cluster(host: &Host, options: &ClusterBackup) -> anyhow::Result<()> {
-    let directory = options.directory.components().as_path();
-    let existed = directory.is_dir();
-    let mut made = Vec::new();
-    write_both(host, &options.endpoint, directory, &mut made).map_err(|error| {
-        // Some of them were never made.
-        made.iter().for_each(|file| drop(fs::remove_file(file)));
-        if !existed {
-            let _ = fs::remove_dir(directory);
-        }
-        let directory = directory.display();
-        anyhow!(
-            "{error:#}\nno part of this backup is left in {directory}, and the cluster is \
-             unchanged"
-        )
-    })
+/// Backs up a snapshot and the static pods' resources. On failure, neither file is left on disk.
+// RENAME cluster=run_cluster_backup
+pub(super) fn cluster(host: &Host, args: &ClusterBackup) -> anyhow::Result<()> {
+    let directory = args.directory.components().as_path();
+    let is_existing_dir = directory.is_dir();
+    let mut created_files = Vec::new();
+    let Err(error) = write_backup_files(host, &args.endpoint, directory, &mut created_files) else {
+        return Ok(());
+    };
+
+    for file in &created_files {
+        // The backup may have failed before this file was created.
+        let _ = fs::remove_file(file);
+    }
+    if !is_existing_dir {
+        let _ = fs::remove_dir(directory);
+    }
+
+    let directory = directory.display();
+    Err(anyhow!(
+        "{error:#}\nno part of this backup is left in {directory}, and the cluster is unchanged"
+    ))
 }
 
-/// Adds each file to `made` before it is written.
-fn write_both(
+/// Writes both files. Each path is added to `created_files` first, so that the caller can clean up.
+fn write_backup_files(
     host: &Host,
     endpoint: &str,
     directory: &Path,
-    made: &mut Vec<PathBuf>,
+    created_files: &mut Vec<PathBuf>,
 ) -> anyhow::Result<()> {
     host.check_user("keys and Secrets are read")?;
-    let revisions = newest_revisions(host)?;
+    let revisions = find_newest_revisions(host)?;
     mainstay_env_os::create_private_directory(directory)
         .with_context(|| directory.display().to_string())?;
+
     let snapshot = directory.join(format!("snapshot_{}.db", host.time));
     let archive = directory.join(format!("static_kuberesources_{}.tar.gz", host.time));
     for file in [&snapshot, &archive] {
         ensure!(!file.exists(), "{} already exists; try again in a second", file.display());
     }
-    let part = archive.with_extension("gz.part");
-    made.extend([
+    let partial_archive = archive.with_extension("gz.part");
+    created_files.extend([
         snapshot.with_extension("db.part"),
         snapshot.clone(),
-        part.clone(),
+        partial_archive.clone(),
         archive.clone(),
     ]);
-    resources::pack(&host.path(RESOURCES), &revisions, &part)
+
+    resources::pack(&host.path(RESOURCES), &revisions, &partial_archive)
         .context("the resources of the static pods could not be packed; try again")?;
-    save(host, &Member::of_host(host, endpoint, None), &snapshot, "json")?;
-    fs::rename(part, &archive).with_context(|| archive.display().to_string())?;
+    save_snapshot(host, &Member::of_host(host, endpoint, None), &snapshot, "json")?;
+    fs::rename(partial_archive, &archive).with_context(|| archive.display().to_string())?;
     mainstay_env_os::sync_directory_if_supported(directory)?;
+
     let directory = directory.display();
     say(format_args!("snapshot db and kube resources are successfully saved to {directory}"));
     Ok(())
 }
 
 /// Returns the name of the newest revision of each static pod.
-fn newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
+fn find_newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
     let is_kubeadm = host.has_admin_conf();
     ensure!(
         !is_kubeadm || host.has_operators_revisions(),
         "on a kubeadm host this command requires a running operator (docs/operator.md); without \
          the operator, use kubeadm-backup.sh"
     );
-    let resources = host.path(RESOURCES);
-    let shown = resources.display();
-    fs::read_dir(&resources).with_context(|| {
-        format!("{shown} cannot be read: not a control plane host, or permission denied")
+
+    let resources_dir = host.path(RESOURCES);
+    let dir_name = resources_dir.display();
+    fs::read_dir(&resources_dir).with_context(|| {
+        format!("{dir_name} cannot be read: not a control plane host, or permission denied")
     })?;
-    let newest = |pod: &str| {
-        // Under kubeadm the operator marks the revisions that have started. A restore needs one.
-        let name = host.newest_revision(pod, is_kubeadm);
-        let name = name.with_context(|| format!("there is no {shown}/{pod}-pod-N"))?;
+
+    let find_newest = |pod: &str| {
+        // Under kubeadm, a restore needs a revision that the operator has marked healthy.
+        let name = host
+            .newest_revision(pod, is_kubeadm)
+            .with_context(|| format!("there is no {dir_name}/{pod}-pod-N"))?;
         ensure!(
-            resources.join(&name).join(format!("{pod}-pod.yaml")).is_file(),
-            "{shown}/{name} has no {pod}-pod.yaml: is a rollout in progress? Try again when it \
+            resources_dir.join(&name).join(format!("{pod}-pod.yaml")).is_file(),
+            "{dir_name}/{name} has no {pod}-pod.yaml: is a rollout in progress? Try again when it \
              has finished"
         );
         say(format_args!("found latest {pod}-pod: {RESOURCES}/{name}"));
         Ok(name)
     };
-    OTHERS.into_iter().chain(["etcd"]).map(newest).collect()
+    OTHERS.into_iter().chain(["etcd"]).map(find_newest).collect()
 }
 
-/// Saves a snapshot, and prints its status in this format. An unsound snapshot is removed.
-fn save(host: &Host, member: &Member, file: &Path, format: &str) -> anyhow::Result<()> {
+/// Saves a snapshot and prints its status in `format`. Removes the file if verification fails.
+fn save_snapshot(host: &Host, member: &Member, file: &Path, format: &str) -> anyhow::Result<()> {
     show(member.etcdctl().args(["snapshot", "save"]).arg(file))
         .with_context(|| format!("no snapshot from {}", member.endpoint))?;
-    let status = show(program("etcdutl").args(["snapshot", "status", "-w", format]).arg(file));
-    let checked =
-        status.context("the snapshot failed verification").and_then(|()| host.check_signals());
-    checked.inspect_err(|_| drop(fs::remove_file(file)))
+
+    let result = show(program("etcdutl").args(["snapshot", "status", "-w", format]).arg(file))
+        .context("the snapshot failed verification")
+        .and_then(|()| host.check_signals());
+    if result.is_err() {
+        let _ = fs::remove_file(file);
+    }
+    result
 }
 
-/// Saves a snapshot, with the address and the files of kubeadm's manifest unless flags give others.
-pub(super) fn kubeadm(host: &Host, options: &KubeadmBackup) -> anyhow::Result<()> {
-    let saved = || {
-        ensure!(!options.file.exists(), "{} already exists", options.file.display());
-        save(host, &kubeadms_member(host, options)?, &options.file, "table")
+/// Saves a snapshot. The endpoint and TLS files default to the values in kubeadm's etcd manifest.
+// RENAME kubeadm=run_kubeadm_backup
+pub(super) fn kubeadm(host: &Host, args: &KubeadmBackup) -> anyhow::Result<()> {
+    let try_save = || {
+        ensure!(!args.file.exists(), "{} already exists", args.file.display());
+        save_snapshot(host, &resolve_kubeadm_member(host, args)?, &args.file, "table")
     };
-    saved().map_err(|error| anyhow!("{error:#}; nothing was written"))
+    try_save().map_err(|error| anyhow!("{error:#}; nothing was written"))
 }
 
-fn kubeadms_member(host: &Host, options: &KubeadmBackup) -> anyhow::Result<Member> {
+fn resolve_kubeadm_member(host: &Host, args: &KubeadmBackup) -> anyhow::Result<Member> {
     const ADVICE: &str = "pass --endpoint, --cacert, --cert and --key";
-    let given = [&options.cacert, &options.cert, &options.key];
-    let path = host.path(MANIFESTS).join("etcd.yaml");
-    let text = if options.endpoint.is_some() && given.iter().all(|file| file.is_some()) {
+    let tls_overrides = [&args.cacert, &args.cert, &args.key];
+    let manifest_path = host.path(MANIFESTS).join("etcd.yaml");
+    let manifest = if args.endpoint.is_some() && tls_overrides.iter().all(|file| file.is_some()) {
         String::new()
     } else {
-        let why = || format!("{} cannot be read: {ADVICE}", path.display());
-        fs::read_to_string(&path).with_context(why)?
+        let error_context = || format!("{} cannot be read: {ADVICE}", manifest_path.display());
+        fs::read_to_string(&manifest_path).with_context(error_context)?
     };
-    let endpoint = options.endpoint.as_deref().or_else(|| manifest::client_url(&text));
-    let endpoint = endpoint.with_context(|| format!("etcd.yaml has no client URL: {ADVICE}"))?;
-    let mut tls = Member::files_of(host, &text);
-    for (file, given) in tls.iter_mut().zip(given) {
-        *file = given.clone().or(file.take());
+
+    let endpoint = args
+        .endpoint
+        .as_deref()
+        .or_else(|| manifest::client_url(&manifest))
+        .with_context(|| format!("etcd.yaml has no client URL: {ADVICE}"))?;
+
+    let mut tls = Member::files_of(host, &manifest);
+    for (file, override_path) in tls.iter_mut().zip(tls_overrides) {
+        if override_path.is_some() {
+            file.clone_from(override_path);
+        }
     }
     for file in tls.iter().flatten() {
         File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;

@@ -1,7 +1,8 @@
-//! `cluster-restore --archive`: takes the whole control plane back to a second, from one host.
+//! `cluster-restore --archive`: a point-in-time restore of the whole control plane from one host.
 //!
-//! The state is exported and checked while everything runs. Then the agents of the other hosts stop
-//! their members, this host restores, and two patches bring the others back.
+//! The state is exported and checked while the cluster is still running. Then the other hosts'
+//! agents stop their members, and this host restores the data. Finally, redeploying etcd and
+//! kube-apiserver makes the other hosts rejoin.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -30,191 +31,231 @@ use crate::keys::Encryption;
 use crate::kinds::{ARCHIVE_KEYS, CLUSTER, ETCD, GROUP, KUBE_API_SERVER, Kind, Operand};
 use crate::{agent, archive, kubeadm, leases, manifest};
 
-/// Seconds in which every agent sees a request to stop. An idle one looks every four.
-const STOP_DELAY: u64 = 15;
+/// Time allowed for every agent to see the stop request. An idle agent checks every four seconds.
+const STOP_DELAY_SECS: u64 = 15;
 /// Ports of etcd and of the API server on the other hosts.
-const PORTS: [u16; 2] = [2379, 6443];
-/// Time in which a host has to refuse a connection.
+const CONTROL_PLANE_PORTS: [u16; 2] = [2379, 6443];
+/// Timeout of a connection attempt that checks whether a host has stopped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The API of the cluster, as the operator reaches it.
-struct Cluster {
+/// Gives this synchronous command access to the operator's asynchronous API clients.
+struct BlockingClusterClient {
     context: Context,
     runtime: Runtime,
 }
 
-pub(super) fn run(host: &Host, options: &Restore, url: &str) -> anyhow::Result<()> {
+/// Everything that is gathered and checked before any host is stopped.
+struct PreparedRestore {
+    plan: Plan,
+    cluster: BlockingClusterClient,
+    /// The other control plane hosts, excluding those named by `--lost`.
+    other_hosts: HostAddresses,
+    /// The current cluster state, or `None` if it could not be read.
+    round: Option<Round>,
+}
+
+/// Restores the archive at `url`, or the one in etcd's manifest if `url` is empty.
+pub(super) fn run(host: &Host, args: &Restore, url: &str) -> anyhow::Result<()> {
     host.check_user("static pods are stopped and data is moved")?;
-    let scratch = host.path(files::BACKUPS).join(".restore");
-    let prepared = prepare(host, options, url, &scratch);
-    // The plan keeps the exported file open.
-    remove_directory(&scratch)?;
-    let (plan, cluster, others, round) = prepared.map_err(restore::unchanged)?;
-    let go_back = format!("mv {KUBERNETES}/{}/*.yaml {MANIFESTS}", files::STOPPED_FOR_RESTORE);
-    let go_back = |error: anyhow::Error| match others.is_empty() {
-        true => error,
-        false => anyhow!(
+    let scratch_dir = host.path(files::BACKUPS).join(".restore");
+    let result = prepare_restore(host, args, url, &scratch_dir);
+    // The exported snapshot stays readable, because the plan holds it open.
+    remove_directory(&scratch_dir)?;
+    let PreparedRestore { plan, cluster, other_hosts, round } =
+        result.map_err(restore::unchanged)?;
+
+    let restart_command =
+        format!("mv {KUBERNETES}/{}/*.yaml {MANIFESTS}", files::STOPPED_FOR_RESTORE);
+    let add_restart_hint = |error: anyhow::Error| {
+        if other_hosts.is_empty() {
+            return error;
+        }
+        anyhow!(
             "{error:#}\nto restart a host that its operator has stopped, run on that host: \
-             {go_back}"
-        ),
+             {restart_command}"
+        )
     };
-    stop_others(host, &cluster, round.as_ref(), &others, options.timeout).map_err(go_back)?;
-    restore::carry_out(host, plan, options.timeout).map_err(go_back)?;
-    bring_back(host, &cluster, !others.is_empty(), options).context(
+    stop_other_hosts(host, &cluster, round.as_ref(), &other_hosts, args.timeout)
+        .map_err(add_restart_hint)?;
+    restore::carry_out(host, plan, args.timeout).map_err(add_restart_hint)?;
+
+    rejoin_other_hosts(host, &cluster, !other_hosts.is_empty(), args).context(
         "the data is restored; continue with steps 3 and 4 of the restore in docs/operator.md",
     )?;
     say("the control plane is restored");
     Ok(())
 }
 
-/// Names and addresses of the other hosts that are not lost.
-type Others = BTreeMap<String, IpAddr>;
+/// IP addresses of control plane hosts, by Node name.
+type HostAddresses = BTreeMap<String, IpAddr>;
 
-fn prepare(
+fn prepare_restore(
     host: &Host,
-    options: &Restore,
+    args: &Restore,
     url: &str,
-    scratch: &Path,
-) -> anyhow::Result<(Plan, Cluster, Others, Option<Round>)> {
-    let etcd = own_manifest(host, "etcd", false)?;
-    let snapshot = export(host, options, (url, &etcd), scratch)?;
-    let mut plan = Plan::new(host, options, &snapshot)?;
+    scratch_dir: &Path,
+) -> anyhow::Result<PreparedRestore> {
+    let etcd_manifest = own_manifest(host, "etcd", false)?;
+    let snapshot = export_snapshot(host, args, url, &etcd_manifest, scratch_dir)?;
+    let mut plan = Plan::new(host, args, &snapshot)?;
     plan.source = "the archive".to_owned();
-    set_encryption(host, &mut plan, &snapshot, scratch)?;
+    set_encryption(host, &mut plan, &snapshot, scratch_dir)?;
+
     let mut flags = Flags::parse_from(["mainstay-operator"]);
     flags.root.clone_from(&host.root);
-    flags.node_name = manifest::setting(&etcd, "name").map(str::to_owned);
+    flags.node_name = manifest::setting(&etcd_manifest, "name").map(str::to_owned);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let cluster = Cluster { context: Context::new(flags)?, runtime };
+    let cluster = BlockingClusterClient { context: Context::new(flags)?, runtime };
     let round = cluster
         .server()
-        .and_then(|it| Ok(cluster.runtime.block_on(cluster.context.look(it))?))
+        .and_then(|server| Ok(cluster.runtime.block_on(cluster.context.look(server))?))
         .ok();
-    // The mistake may have deleted Nodes, and hosts may have joined since that moment.
-    let mut hosts = archived_hosts(&snapshot)?;
+
+    // Use both sources: the incident may have deleted Nodes, and other hosts may have joined after
+    // the restore point.
+    let mut hosts = read_snapshot_hosts(&snapshot)?;
     hosts.extend(round.iter().flat_map(|round| round.addresses.clone()));
     hosts.remove(&cluster.context.node);
-    for lost in &options.lost {
+    for lost_host in &args.lost {
         let address = hosts
-            .remove(lost)
-            .with_context(|| format!("--lost: {lost} is not another control plane host"))?;
+            .remove(lost_host)
+            .with_context(|| format!("--lost: {lost_host} is not another control plane host"))?;
         let address = address.parse().context(address)?;
         ensure!(
-            PORTS.iter().all(|port| connect(address, *port).is_err()),
-            "--lost: {lost} is still serving"
+            CONTROL_PLANE_PORTS.iter().all(|port| connect(address, *port).is_err()),
+            "--lost: {lost_host} is still serving"
         );
     }
-    let parse =
+    let parse_address =
         |(name, address): (String, String)| anyhow::Ok((name, address.parse().context(address)?));
-    let others: Others = hosts.into_iter().map(parse).collect::<Result<_, _>>()?;
+    let other_hosts: HostAddresses =
+        hosts.into_iter().map(parse_address).collect::<Result<_, _>>()?;
+
     let has_agent = |name: &String| {
         round
             .as_ref()
             .and_then(|round| round.view.hosts.get(name))
-            .is_some_and(|it| it.report.is_some())
+            .is_some_and(|host| host.report.is_some())
     };
-    let unreached =
-        others.iter().filter(|(name, address)| !has_agent(name) && !is_stopped(**address));
-    let unreached: Vec<&str> = unreached.map(|(name, _)| name.as_str()).collect();
+    let unreachable_hosts: Vec<&str> = other_hosts
+        .iter()
+        .filter(|(name, address)| !has_agent(name) && !is_stopped(**address))
+        .map(|(name, _)| name.as_str())
+        .collect();
     ensure!(
-        unreached.is_empty(),
+        unreachable_hosts.is_empty(),
         "no operator can be asked to stop {}. Run on that host: mv \
          {MANIFESTS}/{{etcd,kube-apiserver}}.yaml /tmp; or name a host that is permanently lost \
          with --lost. Then run this command again",
-        unreached.join(" and ")
+        unreachable_hosts.join(" and ")
     );
-    Ok((plan, cluster, others, round))
+    Ok(PreparedRestore { plan, cluster, other_hosts, round })
 }
 
-/// Writes the wanted state as a snapshot file into `scratch`.
-fn export(
+/// Exports the requested restore point to a snapshot file in `scratch_dir`, and returns its path.
+fn export_snapshot(
     host: &Host,
-    options: &Restore,
-    (url, etcd): (&str, &str),
-    scratch: &Path,
+    args: &Restore,
+    url: &str,
+    etcd_manifest: &str,
+    scratch_dir: &Path,
 ) -> anyhow::Result<PathBuf> {
-    let url = Some(url).filter(|url| !url.is_empty()).or(manifest::setting(etcd, "archive-url"));
-    let url = url.context("etcd.yaml has no --archive-url: pass --archive=URL")?;
+    let manifest_url = manifest::setting(etcd_manifest, "archive-url");
+    let url = if url.is_empty() {
+        manifest_url.context("etcd.yaml has no --archive-url: pass --archive=URL")?
+    } else {
+        url
+    };
+    let is_managed = match manifest::setting(etcd_manifest, "archive-keys") {
+        Some(keys_path) => keys_path == ARCHIVE_KEYS,
+        None => manifest_url.is_none(),
+    };
     ensure!(
-        manifest::setting(etcd, "archive-keys")
-            .map_or(manifest::setting(etcd, "archive-url").is_none(), |it| it == ARCHIVE_KEYS),
+        is_managed,
         "the archive of etcd.yaml is not managed by the operator: restore a file written by \
          etcdctl archive export"
     );
+
     let files = Files::new(&host.root);
     archive::write_files(&files)?;
-    remove_directory(scratch)?;
-    files::create_private(scratch)?;
+    remove_directory(scratch_dir)?;
+    files::create_private(scratch_dir)?;
+
     let mut etcdutl = program("etcdutl");
     etcdutl.args(["archive", "export"]).args(archive::arguments(&files, url));
-    etcdutl.args(options.to_time.iter().map(|time| format!("--to-time={time}")));
-    etcdutl.args(options.to_revision.iter().map(|revision| format!("--to-revision={revision}")));
-    etcdutl.args(options.timeline.iter().map(|number| format!("--timeline={number}")));
-    etcdutl.args(options.latest.then_some("--latest"));
-    let snapshot = scratch.join("snapshot.db");
-    show(etcdutl.arg(&snapshot)).map(|()| snapshot)
+    etcdutl.args(args.to_time.iter().map(|time| format!("--to-time={time}")));
+    etcdutl.args(args.to_revision.iter().map(|revision| format!("--to-revision={revision}")));
+    etcdutl.args(args.timeline.iter().map(|number| format!("--timeline={number}")));
+    etcdutl.args(args.latest.then_some("--latest"));
+    let snapshot = scratch_dir.join("snapshot.db");
+    show(etcdutl.arg(&snapshot))?;
+    Ok(snapshot)
 }
 
-/// Gives the API server the keys that the Secrets had in the exported state.
+/// Configures the API server in `plan` with the keys that encrypt the exported Secrets.
 fn set_encryption(
     host: &Host,
     plan: &mut Plan,
     snapshot: &Path,
-    scratch: &Path,
+    scratch_dir: &Path,
 ) -> anyhow::Result<()> {
     let key = format!("/registry/{GROUP}/kubeapiservers/{CLUSTER}");
-    let mut get = program("etcdutl");
-    get.args(["archive", "get", "--print-value-only"])
+    let mut etcdutl = program("etcdutl");
+    etcdutl
+        .args(["archive", "get", "--print-value-only"])
         .arg(snapshot)
         .arg(key)
         .arg("--dir")
-        .arg(scratch);
-    let object = output(get.env_remove("ETCD_ARCHIVE_KEYS"))?;
+        .arg(scratch_dir);
+    let object_json = output(etcdutl.env_remove("ETCD_ARCHIVE_KEYS"))?;
     ensure!(
-        !object.trim().is_empty(),
+        !object_json.trim().is_empty(),
         "that state lacks the object kubeapiserver, which names the keys of the Secrets"
     );
-    let encryption =
-        Encryption::read(serde_json::from_str::<Operand>(&object)?.status.encryption.as_ref())?;
-    let text = plan
+    let object: Operand = serde_json::from_str(&object_json)?;
+    let encryption = Encryption::read(object.status.encryption.as_ref())?;
+
+    let api_server_manifest = plan
         .own_manifests
         .get_mut("kube-apiserver")
         .context("this host has no kube-apiserver.yaml")?;
     if !encryption.keyring.file.is_empty() {
-        plan.keys =
-            Some(encryption.file(&host.path(KUBERNETES).join("pki/sa.key"))?.0.into_bytes());
-        *text = agent::with_encryption(text);
-    } else if kubeadm::check_encryption_flag(text).is_ok() {
-        // No other API server could read what this one would write with later keys.
-        *text = kubeadm::FLAGS
-            .iter()
-            .fold(text.clone(), |text, (name, _)| manifest::without_flag(&text, name));
+        let (encryption_file, _) = encryption.file(&host.path(KUBERNETES).join("pki/sa.key"))?;
+        plan.keys = Some(encryption_file.into_bytes());
+        *api_server_manifest = agent::with_encryption(api_server_manifest);
+    } else if kubeadm::check_encryption_flag(api_server_manifest).is_ok() {
+        // The restored state predates encryption. If this API server kept its newer keys, the
+        // others could not read what it writes.
+        for (name, _) in kubeadm::FLAGS {
+            *api_server_manifest = manifest::without_flag(api_server_manifest, name);
+        }
     }
     Ok(())
 }
 
 /// Returns names and addresses of the members in a snapshot file.
-fn archived_hosts(snapshot: &Path) -> anyhow::Result<BTreeMap<String, String>> {
+fn read_snapshot_hosts(snapshot: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     let rows = output(
         program("etcdutl").args(["dump-db", "iterate-bucket"]).arg(snapshot).arg("members"),
     )?;
-    let host = |row: &str| {
-        // The value is a quoted text of JSON.
-        let value: String = serde_json::from_str(row.split_once(", value=")?.1).ok()?;
-        let member: serde_json::Value = serde_json::from_str(&value).ok()?;
+    let parse_member_row = |row: &str| {
+        // The value is a JSON document that is itself quoted as a string.
+        let (_, quoted_json) = row.split_once(", value=")?;
+        let member_json: String = serde_json::from_str(quoted_json).ok()?;
+        let member: serde_json::Value = serde_json::from_str(&member_json).ok()?;
         let address = address_of(member["peerURLs"][0].as_str()?)?;
         let name = member["name"].as_str().filter(|name| !name.is_empty()).unwrap_or(&address);
         Some((name.to_owned(), address))
     };
     rows.lines()
-        .map(|row| host(row).with_context(|| format!("a member cannot be read: {row}")))
+        .map(|row| parse_member_row(row).with_context(|| format!("a member cannot be read: {row}")))
         .collect()
 }
 
-/// Returns whether a host answers, and has neither a member nor an API server.
+/// Returns whether a host is reachable but refuses connections on the etcd and API server ports.
 fn is_stopped(address: IpAddr) -> bool {
-    PORTS.iter().all(|port| {
-        connect(address, *port).is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused)
+    CONTROL_PLANE_PORTS.iter().all(|port| {
+        connect(address, *port).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     })
 }
 
@@ -222,83 +263,99 @@ fn connect(address: IpAddr, port: u16) -> std::io::Result<TcpStream> {
     TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT)
 }
 
-fn stop_others(
+/// Announces a stop time to the other hosts' agents, and waits until those hosts have stopped.
+fn stop_other_hosts(
     host: &Host,
-    cluster: &Cluster,
+    cluster: &BlockingClusterClient,
     round: Option<&Round>,
-    others: &Others,
-    timeout: u32,
+    other_hosts: &HostAddresses,
+    timeout_secs: u32,
 ) -> anyhow::Result<()> {
-    if let Some(round) = round.filter(|_| !others.values().all(|address| is_stopped(*address))) {
-        say(format_args!("etcd and kube-apiserver of the other hosts stop in {STOP_DELAY} s"));
+    if let Some(round) = round
+        && !other_hosts.values().all(|address| is_stopped(*address))
+    {
+        say(format_args!("etcd and kube-apiserver of the other hosts stop in {STOP_DELAY_SECS} s"));
         let mut lease = round.leases.get(RESTORE).cloned().unwrap_or_else(|| leases::new(RESTORE));
         leases::renew(&mut lease, Some(cluster.context.node.clone()));
-        let at = now() + STOP_DELAY;
-        leases::annotate(&mut lease, STOP_AT, at.to_string());
+        let stop_time = now() + STOP_DELAY_SECS;
+        leases::annotate(&mut lease, STOP_AT, stop_time.to_string());
         let mut lease = cluster.runtime.block_on(leases::write(&round.server, &lease))?;
-        if let Err(interrupted) =
-            poll(host, u32::MAX, || (now() >= at).then_some(()).context("too early"))
+
+        if let Err(error) =
+            poll(host, u32::MAX, || (now() >= stop_time).then_some(()).context("too early"))
         {
+            // Interrupted by a signal: withdraw the stop request.
             leases::renew(&mut lease, None);
             cluster.runtime.block_on(leases::write(&round.server, &lease))?;
-            return Err(interrupted);
+            return Err(error);
         }
     }
-    others.iter().try_for_each(|(name, address)| {
+
+    for (name, address) in other_hosts {
         say(format_args!("Waiting for {name} to stop"));
-        poll(host, timeout, || {
+        poll(host, timeout_secs, || {
             ensure!(
                 is_stopped(*address),
                 "{name} is still running: move its etcd.yaml and kube-apiserver.yaml away"
             );
             Ok(())
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
-/// Steps 3 and 4 of the runbook. The raised revision heals the other two components.
-fn bring_back(
+/// Performs steps 3 and 4 of the restore in `docs/operator.md`. The controller manager and the
+/// scheduler need no redeployment, because the revision bump makes them relist.
+fn rejoin_other_hosts(
     host: &Host,
-    cluster: &Cluster,
-    has_others: bool,
-    options: &Restore,
+    cluster: &BlockingClusterClient,
+    has_other_hosts: bool,
+    args: &Restore,
 ) -> anyhow::Result<()> {
     say("Waiting for the API server");
-    poll(host, options.timeout, || cluster.server())?;
-    for name in &options.lost {
+    poll(host, args.timeout, || cluster.server())?;
+
+    for name in &args.lost {
         say(format_args!("deleting the Node {name}"));
-        poll(host, options.timeout, || {
-            let delete = |client| async {
+        poll(host, args.timeout, || {
+            let delete_node = |client| async {
                 Api::<Node>::all(client).delete(name, &DeleteParams::default()).await
             };
-            match cluster.runtime.block_on(cluster.server()?.call(delete)) {
+            match cluster.runtime.block_on(cluster.server()?.call(delete_node)) {
                 Err(error) if !error.is_missing() => Err(error.into()),
                 _ => Ok(()),
             }
         })?;
     }
-    for kind in [&ETCD, &KUBE_API_SERVER].into_iter().filter(|_| has_others) {
+
+    if !has_other_hosts {
+        return Ok(());
+    }
+    for kind in [&ETCD, &KUBE_API_SERVER] {
         say(format_args!("Waiting for {} on all hosts", kind.name.to_lowercase()));
         let reason = format!("restore-{}", host.time);
-        // Each host may need a start of its own.
-        poll(host, options.timeout.saturating_mul(3), || cluster.redeploy(kind, &reason))?;
+        // Allow extra time, because the hosts start one after another.
+        poll(host, args.timeout.saturating_mul(3), || cluster.redeploy(kind, &reason))?;
     }
     Ok(())
 }
 
-impl Cluster {
+impl BlockingClusterClient {
+    // RENAME server=find_ready_server
     fn server(&self) -> anyhow::Result<Server> {
         self.context.forget_server();
         self.runtime.block_on(self.context.ready_server()).context("no API server is ready")
     }
 
-    /// Asks for a new revision, and fails until all hosts have it.
+    /// Requests a new revision. Fails until all hosts run it, so it is meant to be polled.
     fn redeploy(&self, kind: &Kind, reason: &str) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"spec": {"forceRedeploymentReason": reason}}));
-        let patch = |client| async {
+        let apply_patch = |client| async {
             kind.api(client).patch(CLUSTER, &PatchParams::default(), &patch).await
         };
-        let status = self.runtime.block_on(self.server()?.call(patch))?.rollout(false).status;
+        let object = self.runtime.block_on(self.server()?.call(apply_patch))?;
+
+        let status = object.rollout(false).status;
         let (is_progressing, _, message) = progress(&status);
         ensure!(
             status.observed.starts_with(reason) && !is_progressing,

@@ -1,4 +1,4 @@
-//! The host on which a runbook runs: its paths, its programs, its containers and its terminal.
+//! Access to the host on which a runbook runs: paths, external tools, containers and the terminal.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -15,31 +15,38 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::{files, manifest};
 
+// RENAME KUBERNETES=KUBERNETES_DIR
 pub(super) const KUBERNETES: &str = "/etc/kubernetes";
+// RENAME MANIFESTS=MANIFESTS_DIR
 pub(super) const MANIFESTS: &str = "/etc/kubernetes/manifests";
+// RENAME RESOURCES=RESOURCES_DIR
 pub(super) const RESOURCES: &str = "/etc/kubernetes/static-pod-resources";
-/// Client URL of the member, unless a flag or a manifest has one.
+/// The member's client URL if neither a flag nor the manifest specifies one.
+// RENAME ENDPOINT=DEFAULT_ENDPOINT
 pub(super) const ENDPOINT: &str = "https://localhost:2379";
-/// The pods of a control plane besides etcd, in the order of their start.
+/// The control plane pods other than etcd, in startup order.
+// RENAME OTHERS=KUBERNETES_PODS
 pub(super) const OTHERS: [&str; 3] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
 
-/// Variables of etcdctl for its CA, certificate and key, with the flags of etcd for the same files.
+/// For the CA, certificate and key: etcdctl's environment variable and the corresponding etcd flag.
 const TLS_FILES: [(&str, &str); 3] = [
     ("ETCDCTL_CACERT", "trusted-ca-file"),
     ("ETCDCTL_CERT", "cert-file"),
     ("ETCDCTL_KEY", "key-file"),
 ];
 
-/// The installer that has laid out the host.
+/// The installer whose file layout the host uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
+// RENAME Layout=HostLayout
 pub(super) enum Layout {
     Kubeadm,
     OpenShift,
 }
 
 impl Layout {
-    /// Returns the name of a pod's manifest. A second name would make two pods of one.
+    /// Returns the file name of a pod's manifest. Using any other name would duplicate the pod.
+    // RENAME manifest=manifest_file_name
     pub(super) fn manifest(self, pod: &str) -> String {
         match self {
             Layout::Kubeadm => format!("{pod}.yaml"),
@@ -48,15 +55,19 @@ impl Layout {
     }
 }
 
+/// The control plane host on which the command runs.
+// RENAME Host=RunbookHost
 pub(super) struct Host {
     pub(super) root: PathBuf,
-    /// Local time of the start, as a part of file names.
+    /// The local time at which the command started, formatted for use in file names.
+    // RENAME time=timestamp
     pub(super) time: String,
     is_interrupted: Arc<AtomicBool>,
 }
 
 impl Host {
-    /// From here on, SIGINT and SIGTERM only make [`Host::check_signals`] fail.
+    /// Also installs signal handlers: SIGINT and SIGTERM no longer terminate the process, but make
+    /// [`Host::check_signals`] fail.
     pub(super) fn new(root: &Path) -> anyhow::Result<Host> {
         let root = root.canonicalize().with_context(|| format!("--root {}", root.display()))?;
         let is_interrupted = Arc::new(AtomicBool::new(false));
@@ -71,26 +82,30 @@ impl Host {
         Ok(())
     }
 
-    pub(super) fn check_user(&self, why: &str) -> anyhow::Result<()> {
+    /// Fails with `reason` unless the process runs as root or `--root` is not `/`.
+    // RENAME check_user=require_root
+    pub(super) fn check_user(&self, reason: &str) -> anyhow::Result<()> {
         let is_allowed = self.root != Path::new("/") || rustix::process::geteuid().is_root();
-        ensure!(is_allowed, "it must be run as root: {why}");
+        ensure!(is_allowed, "it must be run as root: {reason}");
         Ok(())
     }
 
-    /// Returns the place of a path of the host, such as `/var/lib/etcd`.
-    pub(super) fn path(&self, on_host: impl AsRef<str>) -> PathBuf {
-        self.root.join(on_host.as_ref().trim_start_matches('/'))
+    /// Resolves a host path such as `/var/lib/etcd` against the root directory.
+    pub(super) fn path(&self, host_path: impl AsRef<str>) -> PathBuf {
+        self.root.join(host_path.as_ref().trim_start_matches('/'))
     }
 
     pub(super) fn has_admin_conf(&self) -> bool {
         self.path(KUBERNETES).join("admin.conf").exists()
     }
 
-    /// Returns whether the operator has kept revisions of this cluster. `kubeadm reset` leaves
-    /// those of the former one.
+    /// Returns whether the operator has recorded revisions for the current cluster. The CAs are
+    /// compared because `kubeadm reset` does not delete the previous cluster's revisions.
+    // RENAME has_operators_revisions=has_operator_revisions
     pub(super) fn has_operators_revisions(&self) -> bool {
-        let noted = fs::read(self.path(RESOURCES).join("ca.crt")).ok();
-        noted.is_some() && noted == fs::read(self.path(KUBERNETES).join("pki/ca.crt")).ok()
+        let recorded_ca = fs::read(self.path(RESOURCES).join("ca.crt")).ok();
+        recorded_ca.is_some()
+            && recorded_ca == fs::read(self.path(KUBERNETES).join("pki/ca.crt")).ok()
     }
 
     /// Returns the newest revision of a pod, as `NAME-pod-N`.
@@ -98,35 +113,44 @@ impl Host {
         let prefix = format!("{pod}-pod-");
         let revisions = list(&self.path(RESOURCES)).into_iter().filter_map(|(name, path)| {
             let revision: u64 = name.strip_prefix(&prefix)?.parse().ok()?;
-            let is_wanted = path.is_dir() && (!only_healthy || path.join(files::HEALTHY).exists());
-            is_wanted.then_some((revision, name))
+            let is_eligible =
+                path.is_dir() && (!only_healthy || path.join(files::HEALTHY).exists());
+            is_eligible.then_some((revision, name))
         });
         revisions.max().map(|(_, name)| name)
     }
 
-    /// Returns the ids of the running containers with this name.
+    /// Returns the IDs of the running containers named `name`. Under kubeadm, these are PIDs.
+    // RENAME containers=find_containers
     pub(super) fn containers(&self, layout: Layout, name: &str) -> anyhow::Result<Vec<String>> {
         if layout == Layout::OpenShift {
             let label = format!("io.kubernetes.container.name={name}");
             let ids = output(program("crictl").args(["ps", "--label", &label, "-q"]))?;
             return Ok(ids.split_whitespace().map(str::to_owned).collect());
         }
-        // A kubeadm host may lack crictl, so its processes are looked at.
-        let network = |process: &Path| fs::metadata(process.join("ns/net")).ok().map(|it| it.ino());
-        let own_network = network(Path::new("/proc/self"));
-        let directory = format!("{}/", self.path(KUBERNETES).display());
-        let is_wanted = |process: &Path| {
-            let line = fs::read(process.join("cmdline")).unwrap_or_default();
-            let line = String::from_utf8_lossy(&line);
-            let program = Path::new(line.split('\0').next().unwrap_or_default());
-            program.ends_with(name) && line.contains(&directory) && network(process) == own_network
+
+        // A kubeadm host may not have crictl, so search `/proc` instead.
+        let read_netns = |process: &Path| {
+            fs::metadata(process.join("ns/net")).ok().map(|metadata| metadata.ino())
         };
+        let host_netns = read_netns(Path::new("/proc/self"));
+        let kubernetes_dir = format!("{}/", self.path(KUBERNETES).display());
+        let is_match = |process: &Path| {
+            let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
+            let cmdline = String::from_utf8_lossy(&cmdline);
+            let executable = Path::new(cmdline.split('\0').next().unwrap_or_default());
+            executable.ends_with(name)
+                && cmdline.contains(&kubernetes_dir)
+                && read_netns(process) == host_netns
+        };
+
         let processes = list(Path::new("/proc")).into_iter();
-        Ok(processes.filter(|(_, process)| is_wanted(process)).map(|(id, _)| id).collect())
+        Ok(processes.filter(|(_, process)| is_match(process)).map(|(id, _)| id).collect())
     }
 }
 
-/// What etcdctl needs to reach the member of this host.
+/// The endpoint and TLS files with which etcdctl connects to this host's member.
+// RENAME Member=EtcdctlTarget
 pub(super) struct Member {
     pub(super) endpoint: String,
     /// CA, certificate and key.
@@ -134,35 +158,43 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Takes each file from the environment, or else from kubeadm's manifest, or else from the
-    /// variables that the host's own scripts use.
+    /// Looks up each TLS file in the environment, then in kubeadm's manifest, and finally in the
+    /// `etcd.env` file that the host's scripts use.
+    // RENAME of_host=for_host
     pub(super) fn of_host(host: &Host, endpoint: &str, manifest: Option<&str>) -> Member {
-        let scripts = host.path(RESOURCES).join("etcd-certs/configmaps/etcd-scripts/etcd.env");
-        let scripts = fs::read_to_string(scripts).unwrap_or_default();
-        let of_scripts = |variable: &str| {
+        let env_path = host.path(RESOURCES).join("etcd-certs/configmaps/etcd-scripts/etcd.env");
+        let env_file = fs::read_to_string(env_path).unwrap_or_default();
+        let find_in_env_file = |variable: &str| {
             let prefix = format!("export {variable}=");
-            let file = scripts.lines().rev().find_map(|line| line.strip_prefix(&prefix))?;
-            // Inside of the pod the directory is mounted under another name.
+            let file = env_file.lines().rev().find_map(|line| line.strip_prefix(&prefix))?;
+            // The file lists paths inside the pod, where the directory has a different name.
             let file = file.replacen("/static-pod-certs/", "/static-pod-resources/etcd-certs/", 1);
-            Some(file.trim_matches('"')).filter(|file| !file.is_empty()).map(|it| host.path(it))
+            let file = file.trim_matches('"');
+            (!file.is_empty()).then(|| host.path(file))
         };
+
         let mut tls = Member::files_of(host, manifest.unwrap_or_default());
         for (file, (name, _)) in tls.iter_mut().zip(TLS_FILES) {
-            *file = variable(name).map(PathBuf::from).or(file.take()).or_else(|| of_scripts(name));
+            *file = non_empty_env_var(name)
+                .map(PathBuf::from)
+                .or(file.take())
+                .or_else(|| find_in_env_file(name));
         }
         Member { endpoint: endpoint.to_owned(), tls }
     }
 
-    /// Returns CA, certificate and key of the server in a manifest.
-    pub(super) fn files_of(host: &Host, text: &str) -> [Option<PathBuf>; 3] {
-        TLS_FILES.map(|(_, flag)| manifest::setting(text, flag).map(|file| host.path(file)))
+    /// Returns the paths of the server's CA, certificate and key from an etcd manifest.
+    // RENAME files_of=tls_files_from_manifest
+    pub(super) fn files_of(host: &Host, yaml: &str) -> [Option<PathBuf>; 3] {
+        TLS_FILES.map(|(_, flag)| manifest::setting(yaml, flag).map(|file| host.path(file)))
     }
 
+    // RENAME check_files=check_tls_files_readable
     pub(super) fn check_files(&self) -> anyhow::Result<()> {
         for (file, (name, _)) in self.tls.iter().zip(TLS_FILES) {
             let Some(file) = file else { continue };
-            let why = || format!("{name} is {}, which cannot be read", file.display());
-            File::open(file).with_context(why)?;
+            let error_context = || format!("{name} is {}, which cannot be read", file.display());
+            File::open(file).with_context(error_context)?;
         }
         Ok(())
     }
@@ -180,18 +212,22 @@ impl Member {
     }
 }
 
-fn variable(name: &str) -> Option<OsString> {
+fn non_empty_env_var(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// Returns a command for a program, or for the one in the variable with its name in capitals.
+/// Returns a command for the tool `name`. An environment variable such as `ETCDCTL`, the name in
+/// upper case, overrides its path.
+// RENAME program=tool_command
 pub(super) fn program(name: &str) -> Command {
-    let mut command = Command::new(variable(&name.to_uppercase()).unwrap_or_else(|| name.into()));
+    let executable = non_empty_env_var(&name.to_uppercase()).unwrap_or_else(|| name.into());
+    let mut command = Command::new(executable);
     command.stdin(Stdio::null());
     command
 }
 
-/// Runs a command, and returns its standard output. An error has its standard error.
+/// Runs a command and returns its standard output. On failure, the error includes its stderr.
+// RENAME output=capture_output
 pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().display().to_string();
     let output = command.output().with_context(|| format!("{name} cannot be run"))?;
@@ -201,7 +237,8 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs a command that writes to our own output.
+/// Runs a command that inherits this process's standard output and standard error.
+// RENAME show=run_with_inherited_output
 pub(super) fn show(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().display().to_string();
     let status = command.status().with_context(|| format!("{name} cannot be run"))?;
@@ -209,30 +246,35 @@ pub(super) fn show(command: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns names and paths in a directory, sorted. A directory that cannot be read has none.
+/// Returns the name and path of each entry, sorted. An unreadable directory is treated as empty.
+// RENAME list=list_dir
 pub(super) fn list(directory: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut entries: Vec<_> =
-        entries.map(|it| (it.file_name().to_string_lossy().into_owned(), it.path())).collect();
+    let mut entries: Vec<_> = entries
+        .map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
+        .collect();
     entries.sort();
     entries
 }
 
+// RENAME local_time=local_timestamp
 pub(super) fn local_time() -> String {
     jiff::ZonedDateTime::now().strftime(files::BACKUP_NAME).to_string()
 }
 
-/// Prints on standard output. A restore goes on if nobody reads that any more.
+/// Prints to standard output, ignoring errors so that a closed pipe does not abort a restore.
 pub(super) fn print(text: impl Display) {
     let _ = write!(io::stdout(), "{text}").and_then(|()| io::stdout().flush());
 }
 
-/// Prints a line on standard output.
+/// Prints a line to standard output, ignoring errors.
+// RENAME say=print_line
 pub(super) fn say(line: impl Display) {
     print(format_args!("{line}\n"));
 }
 
-/// Prints a line on standard error.
+/// Prints a line to standard error, prefixed with the binary's name.
+// RENAME warn=print_warning
 pub(super) fn warn(line: impl Display) {
     let _ = writeln!(io::stderr(), "mainstay-operator: {line}");
 }

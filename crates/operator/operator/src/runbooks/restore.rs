@@ -1,4 +1,4 @@
-//! The steps of `cluster-restore`, which makes a cluster of one member from a backup.
+//! The steps of `cluster-restore`, which creates a single-member cluster from a backup.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
@@ -18,7 +18,7 @@ use super::restore_plan::{ASIDE, Plan, remove_directory, revision_in};
 use super::rollback::{self, Rollback, STOPPED, quote, rename, write};
 use crate::manifest;
 
-/// Containers that must have ended before the data is moved, in the order of OpenShift's runbook.
+/// Containers that must exit before the data is moved, in the order of OpenShift's runbook.
 const CONTAINERS: [&str; 6] = [
     "etcd",
     "etcdctl",
@@ -29,49 +29,60 @@ const CONTAINERS: [&str; 6] = [
 ];
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A restore that has begun to change the host.
-struct Attempt<'a> {
+/// A restore in progress, together with the script that undoes its changes.
+struct RestoreAttempt<'a> {
     host: &'a Host,
     plan: Plan,
     rollback: Rollback,
-    /// Seconds for each container to stop, and for the member to answer.
+    /// How long to wait for each container to stop, and for the member to respond.
+    // RENAME timeout=timeout_secs
     timeout: u32,
 }
 
-type Step<'a> = fn(&mut Attempt<'a>) -> anyhow::Result<()>;
+type RestoreStep<'a> = fn(&mut RestoreAttempt<'a>) -> anyhow::Result<()>;
 
-pub(super) fn run(host: &Host, options: &Restore, backup: &Path) -> anyhow::Result<()> {
-    carry_out(host, Plan::new(host, options, backup).map_err(unchanged)?, options.timeout)?;
+pub(super) fn run(host: &Host, args: &Restore, backup: &Path) -> anyhow::Result<()> {
+    let plan = Plan::new(host, args, backup).map_err(unchanged)?;
+    carry_out(host, plan, args.timeout)?;
     say("with the operator, patch etcd now (docs/operator.md); without it, add each other member \
          with an empty data directory: etcdctl member add NAME --peer-urls=URL --learner \
          --promote-when-ready");
     Ok(())
 }
 
-/// Adds to an error that it has left this host as it was.
+/// Appends a note to `error` saying that the host was not changed.
+// RENAME unchanged=add_unchanged_note
 pub(super) fn unchanged(error: anyhow::Error) -> anyhow::Error {
     anyhow!("{error:#}\nnothing was stopped and nothing was changed")
 }
 
-/// Takes the steps of a restore on this host.
-pub(super) fn carry_out(host: &Host, plan: Plan, timeout: u32) -> anyhow::Result<()> {
+/// Executes the restore on this host. An error explains how to retry or roll back.
+// RENAME carry_out=execute_plan
+pub(super) fn carry_out(host: &Host, plan: Plan, timeout_secs: u32) -> anyhow::Result<()> {
     let rollback = Rollback::begin(host).map_err(unchanged)?;
-    let mut attempt = Attempt { host, plan, rollback, timeout };
-    let steps: [(&str, Step); 8] = [
-        ("stopping the static pods", Attempt::stop_pods),
-        ("setting the old data aside", Attempt::set_data_aside),
-        ("copying the snapshot", Attempt::copy_snapshot),
-        ("starting the restore-etcd static pod", Attempt::start_member),
-        ("waiting for the restored member (see its log in /var/log/pods)", Attempt::check_member),
-        ("putting the encryption keys of the backup in place", Attempt::put_keys),
-        ("starting the other static pods", Attempt::start_others),
-        ("removing the rollback scripts", Attempt::finish),
+    let mut attempt = RestoreAttempt { host, plan, rollback, timeout: timeout_secs };
+    let steps: [(&str, RestoreStep); 8] = [
+        ("stopping the static pods", RestoreAttempt::stop_pods),
+        ("setting the old data aside", RestoreAttempt::set_data_aside),
+        ("copying the snapshot", RestoreAttempt::copy_snapshot),
+        ("starting the restore-etcd static pod", RestoreAttempt::start_member),
+        (
+            "waiting for the restored member (see its log in /var/log/pods)",
+            RestoreAttempt::wait_for_member,
+        ),
+        (
+            "putting the encryption keys of the backup in place",
+            RestoreAttempt::install_encryption_keys,
+        ),
+        ("starting the other static pods", RestoreAttempt::start_kubernetes_pods),
+        ("removing the rollback scripts", RestoreAttempt::finish),
     ];
-    for (doing, step) in steps {
+
+    for (description, step) in steps {
         host.check_signals().and_then(|()| step(&mut attempt)).map_err(|error| {
             anyhow!(
-                "failed while {doing}: {error:#}\nto continue: fix the cause and run the same \
-                 command again; it moves existing data aside\nto roll back, run:\n{}",
+                "failed while {description}: {error:#}\nto continue: fix the cause and run the \
+                 same command again; it moves existing data aside\nto roll back, run:\n{}",
                 attempt.rollback.describe()
             )
         })?;
@@ -79,8 +90,9 @@ pub(super) fn carry_out(host: &Host, plan: Plan, timeout: u32) -> anyhow::Result
     Ok(())
 }
 
-impl Attempt<'_> {
-    /// The static pods stop when their manifests are gone.
+impl RestoreAttempt<'_> {
+    /// Stops the static pods by moving their manifests away, and waits for their containers to
+    /// exit.
     fn stop_pods(&mut self) -> anyhow::Result<()> {
         for pod in OTHERS.into_iter().chain(["etcd"]) {
             let name = self.plan.layout.manifest(pod);
@@ -92,133 +104,167 @@ impl Attempt<'_> {
                 say(format_args!("...{name} is not in {MANIFESTS}, so it is already stopped"));
             }
         }
-        let wait = |name| wait_for_stop(self.host, self.plan.layout, name, self.timeout);
-        CONTAINERS.into_iter().try_for_each(wait)
-    }
 
-    fn set_data_aside(&mut self) -> anyhow::Result<()> {
-        let aside = self.host.path(ASIDE);
-        let data = self.plan.data.clone();
-        let mut former = self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data.clone());
-        if exists(&aside)? {
-            let older = self.make_room_aside()?;
-            // The member may have run in that directory.
-            former = former.map(|path| match path.strip_prefix(ASIDE) {
-                Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("{older}{rest}"),
-                _ => path,
-            });
-        }
-        fs::create_dir(&aside).with_context(|| aside.display().to_string())?;
-        for (name, path) in list(&self.host.path(&data)) {
-            // Only the restore pod needs an empty directory. Else other files, such as backups, stay.
-            let stays = former.is_some() || name == "lost+found" || name.starts_with('.');
-            if name == DataDir::MEMBER || !stays {
-                say(format_args!("Moving etcd data-dir {data}/{name} to {ASIDE}"));
-                let prefix = if name.starts_with("snapshot.db") { "old-" } else { "" };
-                self.rollback.move_aside(&path, &aside.join(format!("{prefix}{name}")))?;
-            }
-        }
-        let Some(former) = former else { return Ok(()) };
-        let member = self.host.path(&former).join(DataDir::MEMBER);
-        if exists(&member)? {
-            let to = format!("{ASIDE}/member-of-{}", former.rsplit('/').next().unwrap_or_default());
-            say(format_args!(
-                "Moving etcd data-dir {former}/member to {to}; the hostPath is {data} again"
-            ));
-            self.rollback.move_aside(&member, &self.host.path(to))?;
+        for name in CONTAINERS {
+            wait_for_stop(self.host, self.plan.layout, name, self.timeout)?;
         }
         Ok(())
     }
 
-    /// Moves what an earlier restore has set aside, and returns its new path on the host.
-    fn make_room_aside(&mut self) -> anyhow::Result<String> {
-        let time = &self.rollback.time;
-        let older = format!("{ASIDE}-{time}");
-        say(format_args!("Moving {ASIDE} of an earlier restore to {older}"));
-        let [aside, moved, undone] =
-            [ASIDE, &older, &format!("{ASIDE}-undone-{time}")].map(|it| quote(self.host.path(it)));
-        self.rollback.add(format_args!(
-            "[ ! -e {moved} ] || {{ [ ! -e {aside} ] || mv {aside} {undone}; mv {moved} {aside}; }}"
-        ))?;
-        rename(&self.host.path(ASIDE), &self.host.path(&older))?;
-        Ok(older)
+    fn set_data_aside(&mut self) -> anyhow::Result<()> {
+        let aside_dir = self.host.path(ASIDE);
+        let data_dir = self.plan.data.clone();
+        let mut former_data_dir =
+            self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data.clone());
+        if exists(&aside_dir)? {
+            let renamed_dir = self.move_previous_old_data()?;
+            // The member's data may have been inside the directory that was just renamed.
+            former_data_dir = former_data_dir.map(|path| match path.strip_prefix(ASIDE) {
+                Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
+                    format!("{renamed_dir}{suffix}")
+                }
+                _ => path,
+            });
+        }
+        fs::create_dir(&aside_dir).with_context(|| aside_dir.display().to_string())?;
+
+        for (name, path) in list(&self.host.path(&data_dir)) {
+            // Only the restore pod needs an empty directory. Otherwise, files such as backups stay.
+            let may_stay =
+                former_data_dir.is_some() || name == "lost+found" || name.starts_with('.');
+            if name == DataDir::MEMBER || !may_stay {
+                say(format_args!("Moving etcd data-dir {data_dir}/{name} to {ASIDE}"));
+                let prefix = if name.starts_with("snapshot.db") { "old-" } else { "" };
+                self.rollback.move_aside(&path, &aside_dir.join(format!("{prefix}{name}")))?;
+            }
+        }
+
+        // Under kubeadm, the old manifest may have used a different data directory.
+        let Some(former_data_dir) = former_data_dir else { return Ok(()) };
+        let member_dir = self.host.path(&former_data_dir).join(DataDir::MEMBER);
+        if exists(&member_dir)? {
+            let destination = format!(
+                "{ASIDE}/member-of-{}",
+                former_data_dir.rsplit('/').next().unwrap_or_default()
+            );
+            say(format_args!(
+                "Moving etcd data-dir {former_data_dir}/member to {destination}; the hostPath is \
+                 {data_dir} again"
+            ));
+            self.rollback.move_aside(&member_dir, &self.host.path(destination))?;
+        }
+        Ok(())
     }
 
-    /// The restore checks the copy against its checksum again.
+    /// Renames the directory that an earlier restore set aside, and returns its new host path.
+    fn move_previous_old_data(&mut self) -> anyhow::Result<String> {
+        let timestamp = &self.rollback.time;
+        let renamed_dir = format!("{ASIDE}-{timestamp}");
+        say(format_args!("Moving {ASIDE} of an earlier restore to {renamed_dir}"));
+
+        let original_path = quote(self.host.path(ASIDE));
+        let renamed_path = quote(self.host.path(&renamed_dir));
+        let discard_dir = quote(self.host.path(format!("{ASIDE}-undone-{timestamp}")));
+        self.rollback.add(format_args!(
+            "[ ! -e {renamed_path} ] || {{ [ ! -e {original_path} ] || mv {original_path} \
+             {discard_dir}; mv {renamed_path} {original_path}; }}"
+        ))?;
+        rename(&self.host.path(ASIDE), &self.host.path(&renamed_dir))?;
+        Ok(renamed_dir)
+    }
+
+    /// Copies the snapshot next to the old data. The copy's checksum is verified when it is
+    /// restored.
     fn copy_snapshot(&mut self) -> anyhow::Result<()> {
-        let part = self.host.path(ASIDE).join("snapshot.db.part");
-        let mut copy = || {
-            let mut file = File::create(&part)?;
+        let partial_path = self.host.path(ASIDE).join("snapshot.db.part");
+        let mut copy_and_sync = || {
+            let mut file = File::create(&partial_path)?;
             self.plan.snapshot.rewind()?;
             io::copy(&mut self.plan.snapshot, &mut file)?;
             file.sync_all()
         };
-        copy().with_context(|| part.display().to_string())?;
-        rename(&part, &part.with_extension(""))
+        copy_and_sync().with_context(|| partial_path.display().to_string())?;
+        rename(&partial_path, &partial_path.with_extension(""))
     }
 
     fn start_member(&mut self) -> anyhow::Result<()> {
         say("starting restore-etcd static pod");
-        let aside = self.host.path(ASIDE);
-        let data = self.host.path(&self.plan.data);
-        // The way back is the reverse: the pod goes, its container ends, and its data is moved.
-        let member = quote(data.join(DataDir::MEMBER));
-        let undone = quote(aside.join("restored-member"));
-        self.rollback.add(format_args!("[ ! -e {member} ] || mv {member} {undone}"))?;
+        let aside_dir = self.host.path(ASIDE);
+        let data_dir = self.host.path(&self.plan.data);
+
+        // The rollback script runs in reverse: it removes the pod, waits for the container to exit,
+        // and then moves the restored data away.
+        let member_dir = quote(data_dir.join(DataDir::MEMBER));
+        let discard_dir = quote(aside_dir.join("restored-member"));
+        self.rollback
+            .add(format_args!("[ ! -e {member_dir} ] || mv {member_dir} {discard_dir}"))?;
+
         if self.plan.kubeadm.is_some() {
-            // Inside of the data directory, which may be a file system of its own.
+            // Stage inside the data directory, which may be a separate file system.
             // etcdutl gives each file the owner of that directory as it creates the file.
-            let new = data.join(format!("restoring-{}", self.rollback.time));
-            let restored = self.plan.restore_snapshot(&aside.join("snapshot.db"), &new);
-            let placed = restored
-                .and_then(|()| rename(&new.join(DataDir::MEMBER), &data.join(DataDir::MEMBER)));
-            placed.and(remove_directory(&new))?;
-            mainstay_env_os::sync_directory(&data)?;
+            let staging_dir = data_dir.join(format!("restoring-{}", self.rollback.time));
+            let restore_result = self
+                .plan
+                .restore_snapshot(&aside_dir.join("snapshot.db"), &staging_dir)
+                .and_then(|()| {
+                    rename(&staging_dir.join(DataDir::MEMBER), &data_dir.join(DataDir::MEMBER))
+                });
+            let cleanup_result = remove_directory(&staging_dir);
+            restore_result.and(cleanup_result)?;
+            mainstay_env_os::sync_directory(&data_dir)?;
         }
-        self.rollback.add(match self.plan.layout {
+
+        let wait_command = match self.plan.layout {
             Layout::Kubeadm => {
-                let this = quote(std::env::current_exe()?);
+                let executable = quote(std::env::current_exe()?);
                 let root = quote(&self.host.root);
-                format!("{this} wait-for-etcd-to-stop --root {root}")
+                format!("{executable} wait-for-etcd-to-stop --root {root}")
             }
             Layout::OpenShift => format!(
-                "until ids=$({} ps --label io.kubernetes.container.name=etcd -q) && [ -z \"$ids\" ]; do sleep 1; done",
+                "until ids=$({} ps --label io.kubernetes.container.name=etcd -q) && [ -z \"$ids\" \
+                 ]; do sleep 1; done",
                 quote(program("crictl").get_program())
             ),
-        })?;
+        };
+        self.rollback.add(wait_command)?;
         self.start_pod("etcd", &self.plan.etcd_manifest.clone())
     }
 
-    fn start_pod(&mut self, pod: &str, text: &str) -> anyhow::Result<()> {
+    fn start_pod(&mut self, pod: &str, yaml: &str) -> anyhow::Result<()> {
         let path = self.host.path(MANIFESTS).join(self.plan.layout.manifest(pod));
         self.rollback.will_create(&path)?;
-        write(&path, text.as_bytes())
+        write(&path, yaml.as_bytes())
     }
 
-    fn check_member(&mut self) -> anyhow::Result<()> {
+    /// Waits until the restored member responds, then checks its revision and its alarms.
+    fn wait_for_member(&mut self) -> anyhow::Result<()> {
         let plan = &self.plan;
         say(format_args!("Waiting for etcd at {} to answer", plan.member.endpoint));
-        let (alarms, served) = poll(self.host, self.timeout, || {
-            // The call goes through raft. Unlike `endpoint health`, it succeeds with an alarm.
+        let (alarms, served_revision) = poll(self.host, self.timeout, || {
+            // `alarm list` goes through Raft but, unlike `endpoint health`, succeeds despite
+            // alarms.
             let alarms = parse_alarms(&plan.ask(&["alarm", "list", "-w", "json"])?)?;
-            Ok((alarms, revision_in(&plan.ask(&["endpoint", "status", "-w", "fields"])?)?))
+            let revision = revision_in(&plan.ask(&["endpoint", "status", "-w", "fields"])?)?;
+            Ok((alarms, revision))
         })?;
-        // A member that has missed the directory founds an empty cluster.
-        let restored = plan.kubeadm.as_ref().map_or(0, |kubeadm| kubeadm.revision);
+
+        // A member that does not see the restored directory bootstraps an empty cluster instead.
+        let restored_revision = plan.kubeadm.as_ref().map_or(0, |kubeadm| kubeadm.revision);
         ensure!(
-            served >= restored,
-            "etcd serves revision {served}, and the restored data has {restored}: check the \
-             volumes of etcd.yaml"
+            served_revision >= restored_revision,
+            "etcd serves revision {served_revision}, and the restored data has \
+             {restored_revision}: check the volumes of etcd.yaml"
         );
+
         if alarms.iter().any(|alarm| *alarm != AlarmType::Nospace as i32) {
             warn(
                 "the snapshot has a CORRUPT alarm, so the member rejects requests; if this copy \
                  is intact, run: etcdctl alarm disarm",
             );
         } else if !alarms.is_empty() {
-            let timeouts =
-                ["dial", "command"].map(|it| format!("--{it}-timeout={}s", self.timeout));
-            output(plan.member.etcdctl().args(timeouts).args(["alarm", "disarm"]))?;
+            let timeout_flags =
+                ["dial", "command"].map(|kind| format!("--{kind}-timeout={}s", self.timeout));
+            output(plan.member.etcdctl().args(timeout_flags).args(["alarm", "disarm"]))?;
             warn(
                 "the snapshot had a NOSPACE alarm, which is disarmed; it will be raised again \
                  unless the database fits its quota: etcdctl defrag",
@@ -227,16 +273,17 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// The restored Secrets need their keys before the API server starts.
-    fn put_keys(&mut self) -> anyhow::Result<()> {
+    /// Installs the keys of the restored Secrets, which the API server needs at startup.
+    fn install_encryption_keys(&mut self) -> anyhow::Result<()> {
         let Some(keys) = self.plan.keys.take() else { return Ok(()) };
         let directory = self.host.path(KUBERNETES).join("encryption");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let path = directory.join("config.yaml");
         if exists(&path)? {
-            let older = directory.join(format!("config.yaml-{}", self.rollback.time));
-            self.rollback.move_aside(&path, &older)?;
+            let backup_path = directory.join(format!("config.yaml-{}", self.rollback.time));
+            self.rollback.move_aside(&path, &backup_path)?;
         }
+
         self.rollback.will_create(&path)?;
         write(&path, &keys)?;
         say(format_args!(
@@ -245,17 +292,17 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Starts the pods as they were when the backup was made, or else as they were just now.
-    fn start_others(&mut self) -> anyhow::Result<()> {
+    /// Starts each pod with its manifest from the backup, or with the host's own if there is none.
+    fn start_kubernetes_pods(&mut self) -> anyhow::Result<()> {
         let resources = self.plan.resources.take();
         for pod in OTHERS {
             let name = self.plan.layout.manifest(pod);
             if let Some(resources) = &resources {
                 say(format_args!("starting {name}"));
                 self.start_from_backup(pod, resources)?;
-            } else if let Some(text) = self.plan.own_manifests.remove(pod) {
+            } else if let Some(yaml) = self.plan.own_manifests.remove(pod) {
                 say(format_args!("starting {name}"));
-                self.start_pod(pod, &text)?;
+                self.start_pod(pod, &yaml)?;
             } else {
                 say(format_args!("{name} was not in {MANIFESTS}: put it back yourself"));
             }
@@ -265,31 +312,36 @@ impl Attempt<'_> {
 
     fn start_from_backup(&mut self, pod: &str, resources: &Resources) -> anyhow::Result<()> {
         let file = resources.manifest(pod)?;
-        let kubernetes = self.host.path(KUBERNETES);
-        let revision = Path::new(&file.path).parent().context("a manifest has a directory")?;
-        // Its certificates and configuration, if the host has lost them.
-        if !kubernetes.join(revision).is_dir() {
-            resources.unpack(revision, &kubernetes)?;
+        let kubernetes_dir = self.host.path(KUBERNETES);
+        let revision_dir = Path::new(&file.path).parent().context("a manifest has a directory")?;
+        // Restore the revision's certificates and configuration if the host no longer has them.
+        if !kubernetes_dir.join(revision_dir).is_dir() {
+            resources.unpack(revision_dir, &kubernetes_dir)?;
         }
-        let mut text = String::from_utf8_lossy(&file.bytes).into_owned();
-        if (self.plan.layout, pod) == (Layout::Kubeadm, "kube-apiserver") {
+
+        let mut yaml = String::from_utf8_lossy(&file.bytes).into_owned();
+        if self.plan.layout == Layout::Kubeadm && pod == "kube-apiserver" {
             // The backup may be another host's, and kubeadm writes the address into the manifest.
-            let own = self.plan.own_manifests.get(pod);
-            if let Some(address) = own.and_then(|own| manifest::setting(own, "advertise-address")) {
-                text = manifest::with_address(&text, address);
+            let local_manifest = self.plan.own_manifests.get(pod);
+            if let Some(address) = local_manifest
+                .and_then(|local_manifest| manifest::setting(local_manifest, "advertise-address"))
+            {
+                yaml = manifest::with_address(&yaml, address);
             }
-            write(&kubernetes.join(&file.path), text.as_bytes())?;
+            write(&kubernetes_dir.join(&file.path), yaml.as_bytes())?;
         }
-        self.start_pod(pod, &text)?;
+
+        self.start_pod(pod, &yaml)?;
         say(&file.path);
         Ok(())
     }
 
     fn finish(&mut self) -> anyhow::Result<()> {
-        // This was the end of earlier attempts too: their scripts would lead to the wrong data.
+        // Remove the scripts of earlier attempts too, as they would now restore the wrong data.
         for script in rollback::unfinished(self.host) {
             fs::remove_file(&script).with_context(|| script.display().to_string())?;
         }
+
         say(format_args!(
             "restored {} as a single-member cluster; the old data is in {ASIDE}, the old \
              manifests in {STOPPED}/{}",
@@ -304,7 +356,7 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns whether a path exists. An error does not mean that it is absent.
+/// Returns whether a path exists. Unlike `Path::exists`, this reports I/O errors.
 fn exists(path: &std::path::Path) -> anyhow::Result<bool> {
     path.try_exists().with_context(|| path.display().to_string())
 }
@@ -325,38 +377,42 @@ fn parse_alarms(json: &str) -> anyhow::Result<Vec<i32>> {
     Ok(response.alarms.iter().map(|member| member.alarm).collect())
 }
 
-/// Waits until no container with this name runs, for at most `timeout` seconds.
+/// Waits up to `timeout_secs` until no container named `name` is running.
 pub(super) fn wait_for_stop(
     host: &Host,
     layout: Layout,
     name: &str,
-    timeout: u32,
+    timeout_secs: u32,
 ) -> anyhow::Result<()> {
     say(format_args!("Waiting for container {name} to stop"));
-    poll(host, timeout, || {
+    poll(host, timeout_secs, || {
         let ids = host.containers(layout, name)?;
         ensure!(ids.is_empty(), "container {name} ({}) is still running", ids.join(" "));
         Ok(())
     })
 }
 
-/// Repeats `attempt` until it succeeds, and prints a dot for each failure. Returns its last error
-/// after `timeout` seconds.
+/// Calls `attempt` until it succeeds, printing a dot for each failure. Gives up with the last error
+/// after `timeout_secs`, or when a signal arrives.
+// RENAME poll=poll_until_ok
 pub(super) fn poll<T>(
     host: &Host,
-    timeout: u32,
+    timeout_secs: u32,
     attempt: impl Fn() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let end = Instant::now() + Duration::from_secs(timeout.into());
+    let deadline = Instant::now() + Duration::from_secs(timeout_secs.into());
     let result = loop {
-        match host.check_signals().map(|()| attempt()) {
-            Ok(Ok(value)) => break Ok(value),
-            Ok(Err(_)) if Instant::now() < end => print("."),
-            Ok(Err(error)) => break Err(error.context(format!("after {timeout} s"))),
-            Err(signal) => break Err(signal),
+        if let Err(error) = host.check_signals() {
+            break Err(error);
+        }
+        match attempt() {
+            Ok(value) => break Ok(value),
+            Err(_) if Instant::now() < deadline => print("."),
+            Err(error) => break Err(error.context(format!("after {timeout_secs} s"))),
         }
         std::thread::sleep(POLL_INTERVAL);
     };
+
     say(if result.is_ok() { "complete" } else { "" });
     result
 }

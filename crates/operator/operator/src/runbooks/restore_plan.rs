@@ -1,12 +1,11 @@
-//! What a restore reads and checks while the control plane still runs.
+//! Reads and validates the inputs of a restore while the control plane is still running.
 //!
 //! On OpenShift the restore-etcd pod restores `/var/lib/etcd-backup/snapshot.db` and runs etcd on
-//! it. Under kubeadm this program restores the snapshot and starts the host's own manifest, because
-//! kubeadm's image of etcd may have no shell.
+//! it. Under kubeadm the operator restores the snapshot itself and starts the host's own manifest,
+//! because kubeadm's etcd image may not contain a shell.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -21,87 +20,100 @@ use super::resources::Resources;
 use super::{Restore, rollback};
 use crate::{files, manifest};
 
-/// Directory that gets the old data and a copy of the snapshot.
+/// The directory that receives the old data and a copy of the snapshot.
+// RENAME ASIDE=OLD_DATA_DIR
 pub(super) const ASIDE: &str = "/var/lib/etcd-backup";
-/// The data directory of kubeadm and of OpenShift.
-const DATA: &str = "/var/lib/etcd";
-/// Rise of the revision if the clock is behind the snapshot's revision.
-const BUMP_WITHOUT_CLOCK: i64 = 1_000_000_000;
+/// etcd's default data directory under both kubeadm and OpenShift.
+const DEFAULT_DATA_DIR: &str = "/var/lib/etcd";
+/// The revision bump used if the snapshot's revision already exceeds the clock-based target.
+const FALLBACK_REVISION_BUMP: i64 = 1_000_000_000;
 
-/// Everything that the steps of a restore need.
+/// The validated inputs of a restore.
+// RENAME Plan=HostRestorePlan
 pub(super) struct Plan {
     pub(super) layout: Layout,
     snapshot_path: PathBuf,
-    /// What is restored, in words.
+    /// A description of the backup, for messages.
     pub(super) source: String,
     /// The encryption file with the keys of the restored Secrets.
+    // RENAME keys=encryption_file
     pub(super) keys: Option<Vec<u8>>,
-    /// Stays open, because the backup may lie in a directory that is moved aside.
+    /// Held open, because the backup may be in a directory that the restore moves aside.
     pub(super) snapshot: File,
-    /// Absent if the backup is only a snapshot.
+    /// `None` if the backup is only a snapshot file.
     pub(super) resources: Option<Resources>,
-    /// This host's manifests of the other pods, by the name of the pod.
+    /// This host's manifests for the pods other than etcd, by pod name.
+    // RENAME own_manifests=local_manifests
     pub(super) own_manifests: BTreeMap<&'static str, String>,
     /// Manifest of the pod that runs the restored member.
     pub(super) etcd_manifest: String,
     /// Data directory on the host.
+    // RENAME data=data_dir
     pub(super) data: String,
-    /// Absent if the pod restores.
+    /// `None` if the restore-etcd pod restores the snapshot.
     pub(super) kubeadm: Option<KubeadmRestore>,
     pub(super) member: Member,
 }
 
-/// The restore that this program makes for kubeadm's manifest.
+/// Parameters for restoring the snapshot with etcdutl on a kubeadm host.
 pub(super) struct KubeadmRestore {
     /// Flags of `etcdutl snapshot restore`.
     pub(super) flags: Vec<String>,
     /// Revision of the restored data.
     pub(super) revision: i64,
-    /// Directory on the host in which the manifest had its data.
+    /// The host directory that held the data according to the manifest before the restore.
+    // RENAME former_data=former_data_dir
     pub(super) former_data: String,
 }
 
 impl Plan {
-    /// Checks the host and the whole backup. Nothing is stopped, and nothing that exists changes.
-    pub(super) fn new(host: &Host, options: &Restore, backup: &Path) -> anyhow::Result<Plan> {
+    /// Validates the host and the whole backup without stopping anything or changing existing
+    /// files.
+    pub(super) fn new(host: &Host, args: &Restore, backup: &Path) -> anyhow::Result<Plan> {
         host.check_user("static pods are stopped and data is moved")?;
-        let layout = layout(host, backup)?;
+        let layout = detect_layout(host, backup)?;
         let (snapshot_path, resources) = read_backup(layout, backup)?;
-        let why = || format!("{} cannot be read", snapshot_path.display());
-        let snapshot = File::open(&snapshot_path).with_context(why)?;
-        let own = |pod| own_manifest(host, pod, resources.is_some());
-        let own_manifests = OTHERS.into_iter().filter_map(|pod| Some((pod, own(pod).ok()?)));
-        let own_manifests = own_manifests.collect();
+        let error_context = || format!("{} cannot be read", snapshot_path.display());
+        let snapshot = File::open(&snapshot_path).with_context(error_context)?;
+
+        let read_manifest = |pod| own_manifest(host, pod, resources.is_some());
+        let own_manifests =
+            OTHERS.into_iter().filter_map(|pod| Some((pod, read_manifest(pod).ok()?))).collect();
         if layout == Layout::Kubeadm && resources.is_some() {
-            // Only this manifest has the host's address.
-            own("kube-apiserver")?;
+            // This manifest is required, because it is the only source of the host's address.
+            read_manifest("kube-apiserver")?;
         }
-        let data = options.data_dir.as_deref().unwrap_or(DATA).to_owned();
-        let (etcd_manifest, kubeadm) = if layout == Layout::Kubeadm && options.restore_pod.is_none()
-        {
-            let (text, restore) = for_kubeadm(host, options, &own("etcd")?, &snapshot_path)?;
-            (text, Some(restore))
+
+        let data_dir = args.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR).to_owned();
+        let (etcd_manifest, kubeadm) = if layout == Layout::Kubeadm && args.restore_pod.is_none() {
+            let (manifest, restore) =
+                plan_kubeadm_restore(host, args, &read_manifest("etcd")?, &snapshot_path)?;
+            (manifest, Some(restore))
         } else {
-            (restore_pod(host, options)?, None)
+            (read_restore_pod(host, args)?, None)
         };
-        let kubeadms = kubeadm.as_ref().map(|_| etcd_manifest.as_str());
-        let endpoint = options.endpoint.as_deref().or(kubeadms.and_then(manifest::client_url));
-        let member = Member::of_host(host, endpoint.unwrap_or(ENDPOINT), kubeadms);
-        // The operator has put the keys beside the manifest of the API server.
-        let keys = resources.as_ref().and_then(|it| it.find("kube-apiserver", files::KEYS).pop());
+        let kubeadm_manifest = kubeadm.as_ref().map(|_| etcd_manifest.as_str());
+        let endpoint = args.endpoint.as_deref().or(kubeadm_manifest.and_then(manifest::client_url));
+        let member = Member::of_host(host, endpoint.unwrap_or(ENDPOINT), kubeadm_manifest);
+
+        // The operator stores a copy of the encryption file next to the API server's manifest.
+        let encryption_file = resources
+            .as_ref()
+            .and_then(|archive| archive.find("kube-apiserver", files::KEYS).pop());
         let plan = Plan {
             layout,
             source: snapshot_path.display().to_string(),
-            keys: keys.map(|file| file.bytes.clone()),
+            keys: encryption_file.map(|file| file.bytes.clone()),
             snapshot_path,
             snapshot,
             resources,
             own_manifests,
             etcd_manifest,
-            data,
+            data: data_dir,
             kubeadm,
             member,
         };
+
         plan.check_host(host)?;
         plan.check_snapshot(host)?;
         plan.check_member(host)?;
@@ -109,18 +121,23 @@ impl Plan {
     }
 
     fn check_host(&self, host: &Host) -> anyhow::Result<()> {
-        let data = host.path(&self.data);
-        let beside = host.path("/var/lib");
+        let data_dir = host.path(&self.data);
+        let var_lib_dir = host.path("/var/lib");
         if self.layout == Layout::Kubeadm {
-            fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
+            fs::create_dir_all(&data_dir).with_context(|| data_dir.display().to_string())?;
         }
-        ensure!(data.is_dir(), "{} does not exist: not a control plane host", data.display());
-        for path in [&host.path(KUBERNETES), &host.path(MANIFESTS), &data, &beside] {
-            let why = || format!("no permission to write to {}", path.display());
-            rustix::fs::access(path, Access::WRITE_OK).with_context(why)?;
+        ensure!(
+            data_dir.is_dir(),
+            "{} does not exist: not a control plane host",
+            data_dir.display()
+        );
+        for path in [&host.path(KUBERNETES), &host.path(MANIFESTS), &data_dir, &var_lib_dir] {
+            let error_context = || format!("no permission to write to {}", path.display());
+            rustix::fs::access(path, Access::WRITE_OK).with_context(error_context)?;
         }
+
         if self.layout == Layout::OpenShift {
-            // A crictl that does not work must not look like containers that are gone.
+            // Test crictl now, so that its failure is not later mistaken for stopped containers.
             output(program("crictl").args(["ps", "-q"]))
                 .context("cannot wait for containers (set CRICTL to the path of crictl)")?;
         }
@@ -130,121 +147,146 @@ impl Plan {
                 script.display()
             ));
         }
-        // The file twice: as snapshot.db, and as what is restored of it. The old data stays too,
-        // and is copied if it is on another file system.
-        let mut need = self.snapshot.metadata()?.len().saturating_mul(2);
-        if fs::metadata(&data)?.dev() != fs::metadata(&beside)?.dev() {
-            need += bytes_below(&data);
+
+        // The snapshot needs space twice: as `snapshot.db` and as the restored database. The old
+        // data is kept, and must be copied if it is on a different file system.
+        let mut required_bytes = self.snapshot.metadata()?.len().saturating_mul(2);
+        if fs::metadata(&data_dir)?.dev() != fs::metadata(&var_lib_dir)?.dev() {
+            required_bytes += disk_usage_bytes(&data_dir);
         }
-        let disk = rustix::fs::statvfs(&beside)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        ensure!(free > need, "{} has {free} bytes free and needs {need}", beside.display());
+        let stats = rustix::fs::statvfs(&var_lib_dir)?;
+        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
+        ensure!(
+            free_bytes > required_bytes,
+            "{} has {free_bytes} bytes free and needs {required_bytes}",
+            var_lib_dir.display()
+        );
         Ok(())
     }
 
-    /// Restores the snapshot and throws the result away. Only a restore reads all of a snapshot.
+    /// Performs a trial restore and discards the result. Only a restore reads the entire snapshot.
     fn check_snapshot(&self, host: &Host) -> anyhow::Result<()> {
-        let trial = host.path(format!("{ASIDE}-trial-{}", host.time));
-        let restored = self.restore_snapshot(&self.snapshot_path, &trial);
-        remove_directory(&trial).and(restored)
+        let trial_dir = host.path(format!("{ASIDE}-trial-{}", host.time));
+        let restore_result = self.restore_snapshot(&self.snapshot_path, &trial_dir);
+        remove_directory(&trial_dir).and(restore_result)
     }
 
     fn check_member(&self, host: &Host) -> anyhow::Result<()> {
         self.member.check_files()?;
         output(self.member.etcdctl().arg("version"))?;
-        // Data must not be moved under a member that this program cannot see.
+
+        // If the member's process is not visible, its data could be moved while it is running.
         if self.layout == Layout::Kubeadm
             && host.containers(self.layout, "etcd")?.is_empty()
             && self.ask(&["endpoint", "status"]).is_ok()
         {
             let endpoint = &self.member.endpoint;
             bail!(
-                "etcd answers at {endpoint}, but its process is not visible: run this on the host itself"
+                "etcd answers at {endpoint}, but its process is not visible: run this on the host \
+                 itself"
             );
         }
         host.check_signals()
     }
 
-    /// Makes the data directory `to` from a snapshot.
-    pub(super) fn restore_snapshot(&self, snapshot: &Path, to: &Path) -> anyhow::Result<()> {
+    /// Restores `snapshot` into the new data directory `target_dir`.
+    pub(super) fn restore_snapshot(
+        &self,
+        snapshot: &Path,
+        target_dir: &Path,
+    ) -> anyhow::Result<()> {
         let mut etcdutl = program("etcdutl");
-        etcdutl.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(to);
+        etcdutl.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(target_dir);
         etcdutl.args(self.kubeadm.iter().flat_map(|kubeadm| &kubeadm.flags));
-        let why = || format!("{} cannot be restored to {}", snapshot.display(), to.display());
-        output(&mut etcdutl).map(drop).with_context(why)
+        let error_context =
+            || format!("{} cannot be restored to {}", snapshot.display(), target_dir.display());
+        output(&mut etcdutl).map(drop).with_context(error_context)
     }
 
     /// Runs etcdctl with a short timeout, and returns its output.
-    pub(super) fn ask(&self, words: &[&str]) -> anyhow::Result<String> {
-        output(self.member.etcdctl().arg("--command-timeout=3s").args(words))
+    // RENAME ask=run_etcdctl
+    pub(super) fn ask(&self, args: &[&str]) -> anyhow::Result<String> {
+        output(self.member.etcdctl().arg("--command-timeout=3s").args(args))
     }
 }
 
-fn layout(host: &Host, backup: &Path) -> anyhow::Result<Layout> {
+fn detect_layout(host: &Host, backup: &Path) -> anyhow::Result<Layout> {
     let has_manifest = host.path(MANIFESTS).join("etcd.yaml").exists();
-    let (layout, directories) = if host.has_admin_conf() || has_manifest || backup.is_file() {
+    let (layout, required_dirs) = if host.has_admin_conf() || has_manifest || backup.is_file() {
         (Layout::Kubeadm, &[MANIFESTS][..])
     } else {
         (Layout::OpenShift, &[MANIFESTS, RESOURCES][..])
     };
-    for path in directories.iter().map(|directory| host.path(directory)) {
+
+    for path in required_dirs.iter().map(|directory| host.path(directory)) {
         ensure!(path.is_dir(), "{} does not exist: not a control plane host", path.display());
     }
     Ok(layout)
 }
 
-/// Returns the path of the snapshot, and the resources beside it.
+/// Returns the snapshot's path and, if `backup` is a directory, the resource archive in it.
 fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option<Resources>)> {
     if !backup.is_dir() {
         ensure!(layout == Layout::Kubeadm, "{} is not a directory", backup.display());
         return Ok((backup.to_owned(), None));
     }
-    let only = |start: &str, end: &str| {
-        let mut found = list(backup);
-        found.retain(|(name, path)| {
-            name.starts_with(start) && name.ends_with(end) && path.is_file()
+
+    let find_single_file = |prefix: &str, suffix: &str| {
+        let mut entries = list(backup);
+        entries.retain(|(name, path)| {
+            name.starts_with(prefix) && name.ends_with(suffix) && path.is_file()
         });
-        let shown = backup.display();
-        let count = found.len();
-        ensure!(count == 1, "{shown} has {count} files {start}*{end}, and must have exactly one");
-        Ok(found.remove(0).1)
+        let dir_name = backup.display();
+        let count = entries.len();
+        ensure!(
+            count == 1,
+            "{dir_name} has {count} files {prefix}*{suffix}, and must have exactly one"
+        );
+        let (_, path) = entries.remove(0);
+        Ok(path)
     };
-    let snapshot = only("snapshot_", ".db")?;
-    let archive = only("static_kuberesources_", ".tar.gz")?;
-    let why = || format!("{} is damaged", archive.display());
-    let resources = Resources::read(&archive).with_context(why)?;
+
+    let snapshot = find_single_file("snapshot_", ".db")?;
+    let archive = find_single_file("static_kuberesources_", ".tar.gz")?;
+    let error_context = || format!("{} is damaged", archive.display());
+    let resources = Resources::read(&archive).with_context(error_context)?;
     for pod in OTHERS {
         resources.manifest(pod).with_context(|| archive.display().to_string())?;
     }
     Ok((snapshot, Some(resources)))
 }
 
-/// Reads kubeadm's manifest of a pod: the one in place, or else the one that an unfinished restore
-/// has stopped. With `prefer_revision`, the operator's newest healthy revision comes first.
+/// Reads kubeadm's manifest for `pod`: the installed one, or else one that an unfinished restore
+/// moved away. With `prefer_revision`, the operator's newest healthy revision takes precedence.
+// RENAME own_manifest=read_local_manifest
 pub(super) fn own_manifest(
     host: &Host,
     pod: &str,
     prefer_revision: bool,
 ) -> anyhow::Result<String> {
     let name = Layout::Kubeadm.manifest(pod);
-    let revision = host.newest_revision(pod, true);
-    let revision = revision.filter(|_| prefer_revision && host.has_operators_revisions());
-    let revision = revision.map(|it| host.path(format!("{RESOURCES}/{it}/{pod}-pod.yaml")));
-    let in_place = host.path(MANIFESTS).join(&name);
-    let stopped = rollback::unfinished(host).into_iter().rev().map(|it| it.with_file_name(&name));
-    let mut places = revision.into_iter().chain([in_place.clone()]).chain(stopped);
-    let path = places.find(|path| path.exists()).with_context(|| {
+    let revision_path = host
+        .newest_revision(pod, true)
+        .filter(|_| prefer_revision && host.has_operators_revisions())
+        .map(|revision| host.path(format!("{RESOURCES}/{revision}/{pod}-pod.yaml")));
+    let installed_path = host.path(MANIFESTS).join(&name);
+    let stopped_paths =
+        rollback::unfinished(host).into_iter().rev().map(|script| script.with_file_name(&name));
+
+    let mut candidates =
+        revision_path.into_iter().chain([installed_path.clone()]).chain(stopped_paths);
+    let path = candidates.find(|path| path.exists()).with_context(|| {
         format!(
             "{} does not exist: put it back, or generate it with kubeadm init phase",
-            in_place.display()
+            installed_path.display()
         )
     })?;
     fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
 }
 
-fn restore_pod(host: &Host, options: &Restore) -> anyhow::Result<String> {
-    let own = host.path(RESOURCES).join("etcd-certs/configmaps/restore-etcd-pod/pod.yaml");
-    let path = options.restore_pod.as_ref().unwrap_or(&own);
+fn read_restore_pod(host: &Host, args: &Restore) -> anyhow::Result<String> {
+    let default_path = host.path(RESOURCES).join("etcd-certs/configmaps/restore-etcd-pod/pod.yaml");
+    let path = args.restore_pod.as_ref().unwrap_or(&default_path);
     fs::read_to_string(path).with_context(|| {
         format!(
             "no manifest of the restore-etcd pod at {} (--restore-pod FILE; \
@@ -254,69 +296,85 @@ fn restore_pod(host: &Host, options: &Restore) -> anyhow::Result<String> {
     })
 }
 
-/// Returns kubeadm's manifest with the directory that kubeadm will use, and the restore for it.
-fn for_kubeadm(
+/// Returns etcd's manifest, pointed at kubeadm's data directory, and the restore parameters.
+fn plan_kubeadm_restore(
     host: &Host,
-    options: &Restore,
-    text: &str,
+    args: &Restore,
+    etcd_manifest: &str,
     snapshot: &Path,
 ) -> anyhow::Result<(String, KubeadmRestore)> {
-    let flag =
-        |name| manifest::setting(text, name).with_context(|| format!("etcd.yaml lacks --{name}"));
-    let name = flag("name")?;
-    let peers = flag("initial-advertise-peer-urls")?;
-    let named = flag("data-dir")?;
-    let data = options.data_dir.as_deref().unwrap_or(DATA);
-    let (former_data, edited) = manifest::data_path(text)
-        .zip(manifest::with_data_path(text, data))
+    let require_flag = |name| {
+        manifest::setting(etcd_manifest, name).with_context(|| format!("etcd.yaml lacks --{name}"))
+    };
+    let name = require_flag("name")?;
+    let peer_urls = require_flag("initial-advertise-peer-urls")?;
+    let manifest_dir = require_flag("data-dir")?;
+    let data_dir = args.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR);
+    let (former_data, new_manifest) = manifest::data_path(etcd_manifest)
+        .zip(manifest::with_data_path(etcd_manifest, data_dir))
         .context("etcd.yaml lacks the volume etcd-data, as kubeadm writes it")?;
     ensure!(
-        options.data_dir.is_some() || named == DATA,
-        "etcd.yaml has --data-dir={named}: pass --data-dir with the dataDir of kubeadm-config, \
-         which is usually {DATA}"
+        args.data_dir.is_some() || manifest_dir == DEFAULT_DATA_DIR,
+        "etcd.yaml has --data-dir={manifest_dir}: pass --data-dir with the dataDir of \
+         kubeadm-config, which is usually {DEFAULT_DATA_DIR}"
     );
-    let cluster: Vec<String> = peers.split(',').map(|url| format!("{name}={url}")).collect();
+
+    let initial_cluster: Vec<String> =
+        peer_urls.split(',').map(|url| format!("{name}={url}")).collect();
     let mut flags = vec![
         format!("--name={name}"),
-        format!("--initial-cluster={}", cluster.join(",")),
-        format!("--initial-advertise-peer-urls={peers}"),
-        // The token keeps the old members away.
+        format!("--initial-cluster={}", initial_cluster.join(",")),
+        format!("--initial-advertise-peer-urls={peer_urls}"),
+        // A new token changes the cluster ID, so that the old members cannot connect.
         format!("--initial-cluster-token=restored-{}", host.time),
     ];
+
     let status =
         output(program("etcdutl").args(["snapshot", "status", "-w", "fields"]).arg(snapshot));
-    let old = status.and_then(|fields| revision_in(&fields));
-    let old = old.with_context(|| format!("{} cannot be restored", snapshot.display()))?;
-    // Kubelets and controllers list anew only if the revision is above all that they have seen. The
-    // clock is above those of the old cluster, and above those that followed an earlier restore.
-    // With 10,000 revisions per second it stays below 10^14, from which on Lua's JSON rounds.
-    let to_clock = (jiff::Timestamp::now().as_microsecond() / 100).saturating_sub(old);
-    let bump =
-        options.bump_revision.unwrap_or(if to_clock > 0 { to_clock } else { BUMP_WITHOUT_CLOCK });
+    let snapshot_revision = status
+        .and_then(|fields| revision_in(&fields))
+        .with_context(|| format!("{} cannot be restored", snapshot.display()))?;
+
+    // Kubelets and controllers relist only if the revision exceeds every one they have seen. A
+    // revision derived from the clock exceeds the old cluster's, even after an earlier restore. At
+    // 10,000 revisions per second it stays below 10^14, where Lua's JSON encoding starts to round.
+    let clock_bump =
+        (jiff::Timestamp::now().as_microsecond() / 100).saturating_sub(snapshot_revision);
+    let bump = args.bump_revision.unwrap_or(if clock_bump > 0 {
+        clock_bump
+    } else {
+        FALLBACK_REVISION_BUMP
+    });
     if bump > 0 {
         flags.extend([format!("--bump-revision={bump}"), "--mark-compacted".to_owned()]);
     }
-    Ok((edited, KubeadmRestore { flags, revision: old.saturating_add(bump), former_data }))
+    Ok((
+        new_manifest,
+        KubeadmRestore { flags, revision: snapshot_revision.saturating_add(bump), former_data },
+    ))
 }
 
 /// Returns the revision in the output of `-w fields`.
+// RENAME revision_in=parse_revision
 pub(super) fn revision_in(fields: &str) -> anyhow::Result<i64> {
     let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
     revision.and_then(|digits| digits.parse().ok()).context("the status has no revision")
 }
 
-/// Returns the bytes that the files below a directory take on the disk.
-fn bytes_below(directory: &Path) -> u64 {
-    let bytes = |(_, path): (String, PathBuf)| match fs::symlink_metadata(&path) {
-        Ok(about) if about.is_dir() => bytes_below(&path),
-        Ok(about) => about.blocks() * 512,
-        // A running member removes files.
+/// Returns the disk space used by the files under `directory`, recursively.
+fn disk_usage_bytes(directory: &Path) -> u64 {
+    let entry_size = |(_, path): (String, PathBuf)| match fs::symlink_metadata(&path) {
+        Ok(metadata) if metadata.is_dir() => disk_usage_bytes(&path),
+        Ok(metadata) => metadata.blocks() * 512,
+        // The running member may have deleted the file since it was listed.
         Err(_) => 0,
     };
-    list(directory).into_iter().map(bytes).sum()
+    list(directory).into_iter().map(entry_size).sum()
 }
 
+/// Removes a directory tree if it exists.
 pub(super) fn remove_directory(path: &Path) -> anyhow::Result<()> {
-    let removed: io::Result<_> = files::optional(fs::remove_dir_all(path));
-    removed.map(drop).with_context(|| format!("{} cannot be removed", path.display()))
+    files::optional(fs::remove_dir_all(path))
+        .with_context(|| format!("{} cannot be removed", path.display()))?;
+    Ok(())
 }

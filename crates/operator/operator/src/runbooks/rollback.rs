@@ -1,7 +1,7 @@
-//! `go-back.sh`: the shell commands that undo a restore, newest first.
+//! Writes `go-back.sh`, the shell script that undoes the steps of a restore in reverse order.
 //!
-//! Each command is on the disk before its step begins, so the script survives a kill and a reboot.
-//! Each is also right if its step never happened.
+//! Each command is synced to disk before its step begins, so the script survives a kill or a
+//! reboot. Each command is therefore also safe to run if its step never happened.
 
 use std::fmt::Display;
 use std::fs;
@@ -15,62 +15,79 @@ use anyhow::Context as _;
 use super::host::{Host, list, local_time, output};
 use crate::files;
 
-/// Directory with one directory for each attempt. It is on the file system of the manifests, so
-/// that each manifest is in one of the two places.
+/// Holds one subdirectory per restore attempt. It shares a file system with the manifests
+/// directory, so moving a manifest between the two is atomic.
+// RENAME STOPPED=STOPPED_MANIFESTS_DIR
 pub(super) const STOPPED: &str = "/etc/kubernetes/manifests-stopped";
-const SCRIPT: &str = "go-back.sh";
+const SCRIPT_NAME: &str = "go-back.sh";
 
-/// Returns the script of each restore that has not come to its end, oldest first.
+/// Returns the rollback scripts of all unfinished restores, oldest first.
+// RENAME unfinished=list_pending_scripts
 pub(super) fn unfinished(host: &Host) -> Vec<PathBuf> {
     let attempts = list(&host.path(STOPPED)).into_iter();
-    attempts.map(|(_, attempt)| attempt.join(SCRIPT)).filter(|script| script.exists()).collect()
+    attempts
+        .map(|(_, attempt)| attempt.join(SCRIPT_NAME))
+        .filter(|script| script.exists())
+        .collect()
 }
 
-/// Returns a path as one word of a shell.
+/// Quotes a path as a single shell word.
+// RENAME quote=shell_quote
 pub(super) fn quote(path: impl AsRef<Path>) -> String {
     shlex::try_quote(&path.as_ref().to_string_lossy()).expect("a path has no NUL").into_owned()
 }
 
-/// The script of one attempt.
+/// The rollback script of one restore attempt.
+// RENAME Rollback=RollbackScript
 pub(super) struct Rollback {
     /// Directory of the script and of the stopped manifests.
     pub(super) directory: PathBuf,
-    /// Name of that directory, which no other attempt has.
+    /// The name of `directory`, a timestamp that is unique to this attempt.
+    // RENAME time=timestamp
     pub(super) time: String,
-    /// Oldest first.
+    /// The undo commands in the order they were added. The script runs them in reverse.
     commands: Vec<String>,
 }
 
 impl Rollback {
+    /// Creates the attempt's directory and a script that, so far, only removes itself.
     pub(super) fn begin(host: &Host) -> anyhow::Result<Rollback> {
-        let stopped = host.path(STOPPED);
-        let mut time = host.time.clone();
-        fs::create_dir_all(&stopped).with_context(|| stopped.display().to_string())?;
-        while let Err(error) = fs::create_dir(stopped.join(&time)) {
+        let stopped_dir = host.path(STOPPED);
+        let mut timestamp = host.time.clone();
+        fs::create_dir_all(&stopped_dir).with_context(|| stopped_dir.display().to_string())?;
+        while let Err(error) = fs::create_dir(stopped_dir.join(&timestamp)) {
             if error.kind() != ErrorKind::AlreadyExists {
-                return Err(error).with_context(|| stopped.display().to_string());
+                return Err(error).with_context(|| stopped_dir.display().to_string());
             }
-            // Another attempt began in this second.
+            // Another attempt started in the same second.
             std::thread::sleep(Duration::from_secs(1));
-            time = local_time();
+            timestamp = local_time();
         }
-        let mut rollback = Rollback { directory: stopped.join(&time), time, commands: Vec::new() };
-        rollback.will_create(&rollback.directory.join(SCRIPT))?;
+
+        let mut rollback = Rollback {
+            directory: stopped_dir.join(&timestamp),
+            time: timestamp,
+            commands: Vec::new(),
+        };
+        rollback.will_create(&rollback.directory.join(SCRIPT_NAME))?;
         Ok(rollback)
     }
 
+    /// Inserts `command` at the top of the script, and writes the script to disk.
+    // RENAME add=prepend_command
     pub(super) fn add(&mut self, command: impl Display) -> anyhow::Result<()> {
         self.commands.push(command.to_string());
         let script: String = self.commands.iter().rev().flat_map(|line| [line, "\n"]).collect();
-        write(&self.directory.join(SCRIPT), script.as_bytes())
+        write(&self.directory.join(SCRIPT_NAME), script.as_bytes())
     }
 
-    /// Adds the removal of a file.
+    /// Makes the script remove `path`. Call this before creating the file.
+    // RENAME will_create=remove_on_rollback
     pub(super) fn will_create(&mut self, path: &Path) -> anyhow::Result<()> {
         self.add(format_args!("rm -f {}", quote(path)))
     }
 
-    /// Adds the way back, and moves a file or a directory.
+    /// Moves a file or directory, after adding the reverse move to the script.
     pub(super) fn move_aside(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
         self.add(format_args!("[ -e {0} ] || mv {1} {0}", quote(from), quote(to)))?;
         rename(from, to)
@@ -79,26 +96,32 @@ impl Rollback {
     /// Returns the command that runs the script, and the script as comments.
     pub(super) fn describe(&self) -> String {
         let comments = self.commands.iter().rev().flat_map(|line| ["\n  # ", line]);
-        format!("  bash -e {}{}", quote(self.directory.join(SCRIPT)), comments.collect::<String>())
+        format!(
+            "  bash -e {}{}",
+            quote(self.directory.join(SCRIPT_NAME)),
+            comments.collect::<String>()
+        )
     }
 }
 
-/// Moves a file or a directory, also to another file system.
+/// Moves a file or directory, falling back to `mv` across file systems.
+// RENAME rename=move_path
 pub(super) fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let moved = match fs::rename(from, to) {
+    let result = match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
             output(Command::new("mv").args(["-T", "--"]).args([from, to])).map(drop)
         }
-        moved => moved.map_err(Into::into),
+        result => result.map_err(Into::into),
     };
-    moved.with_context(|| format!("{} cannot be moved to {}", from.display(), to.display()))
+    result.with_context(|| format!("{} cannot be moved to {}", from.display(), to.display()))
 }
 
-/// Replaces a file in one step. The kubelet never sees a part of it.
+/// Replaces a file atomically, so that the kubelet never reads partial contents.
+// RENAME write=replace_file
 pub(super) fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let written = match (path.parent(), path.file_name().and_then(|name| name.to_str())) {
+    let result = match (path.parent(), path.file_name().and_then(|name| name.to_str())) {
         (Some(directory), Some(name)) => files::write_bytes(directory, name, bytes),
         _ => Err(io::Error::from(ErrorKind::InvalidFilename)),
     };
-    written.with_context(|| format!("{} cannot be written", path.display()))
+    result.with_context(|| format!("{} cannot be written", path.display()))
 }

@@ -1,7 +1,7 @@
 //! Checks whether a data directory belongs to this host's address.
 //!
-//! A member contacts the peers that its files name, whatever its flags say. A copy would therefore
-//! take part in the original cluster under the id of the original member.
+//! A member contacts the peers recorded in its data, regardless of its flags. A copy of a data
+//! directory would therefore take part in the original cluster under the original member's ID.
 
 use std::sync::Arc;
 
@@ -19,24 +19,28 @@ use tracing::warn;
 use super::data_dir::DataDir;
 use super::settings::Settings;
 
-/// Returns the id of the directory's member if it belongs to another address.
+/// Returns the ID of the directory's member if it belongs to another address.
 ///
 /// # Errors
-/// The log cannot be read, so the address is unknown.
-pub(super) fn foreign_member(settings: &Settings<'_>, data: &DataDir) -> Result<Option<MemberId>> {
-    let id = unless_damaged(data.owner())?.map_or(MemberId::NONE, |owner| owner.member);
-    let own_urls = &settings.member.initial_advertise_peer_urls;
-    let is_here =
-        |member: &Member| member.id == id && own_urls.iter().any(|url| has_address(member, url));
+/// Fails if an I/O error prevents reading the WAL, so that the address is unknown.
+// RENAME foreign_member=detect_foreign_member
+pub(super) fn foreign_member(
+    settings: &Settings<'_>,
+    data_dir: &DataDir,
+) -> Result<Option<MemberId>> {
+    let id = none_if_damaged(data_dir.owner())?.map_or(MemberId::NONE, |owner| owner.member);
+    let local_urls = &settings.member.initial_advertise_peer_urls;
+    let is_local_member =
+        |member: &Member| member.id == id && local_urls.iter().any(|url| has_address(member, url));
 
-    let mut members = members_in_db(data).unwrap_or_default();
-    if members.iter().any(is_here) {
+    let mut members = read_db_members(data_dir).unwrap_or_default();
+    if members.iter().any(is_local_member) {
         return Ok(None);
     }
 
     // The database may be damaged or lag behind the log, and etcd 3.5 leaves its rows outdated.
-    members.extend(members_in_log(data)?);
-    if members.is_empty() || members.iter().any(is_here) {
+    members.extend(read_wal_members(data_dir)?);
+    if members.is_empty() || members.iter().any(is_local_member) {
         return Ok(None);
     }
 
@@ -51,34 +55,34 @@ pub(super) fn foreign_member(settings: &Settings<'_>, data: &DataDir) -> Result<
     }
 
     // A learner that is still catching up knows only other members.
-    let own_record = members.iter().rfind(|member| member.id == id);
-    let is_on_a_host =
+    let local_record = members.iter().rfind(|member| member.id == id);
+    let is_on_known_host =
         |member| settings.hosts.iter().any(|host| has_address(member, &host.peer_url));
-    if own_record.is_none() && members.iter().any(is_on_a_host) {
+    if local_record.is_none() && members.iter().any(is_on_known_host) {
         return Ok(None);
     }
 
     warn!(
         "{} is not started, because it belongs to {} and this host is {}. If the host's address \
          has changed by mistake, change it back",
-        data.path().display(),
-        own_record.map_or("another cluster".to_owned(), |member| member.peer_urls.join(",")),
+        data_dir.path().display(),
+        local_record.map_or("another cluster".to_owned(), |member| member.peer_urls.join(",")),
         settings.hosts[settings.own].peer_url,
     );
     Ok(Some(id))
 }
 
-/// Compares host and port. The scheme changes when peer TLS is turned on.
+/// Compares only host and port, because the scheme changes when peer TLS is enabled.
 fn has_address(member: &Member, url: &Url) -> bool {
-    let address = |url: &Url| {
+    let host_and_port = |url: &Url| {
         (url.normalized().host().trim_end_matches('.').to_ascii_lowercase(), url.port())
     };
-    let mut stored = member.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
-    stored.any(|stored| address(&stored) == address(url))
+    let mut peer_urls = member.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
+    peer_urls.any(|peer_url| host_and_port(&peer_url) == host_and_port(url))
 }
 
-/// Leaves damage to the member, which repairs or reports it.
-fn unless_damaged<T>(result: Result<T, WalError>) -> Result<Option<T>> {
+/// Propagates only I/O errors. WAL damage yields `None`, since the member repairs or reports it.
+fn none_if_damaged<T>(result: Result<T, WalError>) -> Result<Option<T>> {
     match result {
         Err(error @ WalError::Disk { .. }) => {
             Err(error).context("cannot read the member's address")
@@ -87,8 +91,8 @@ fn unless_damaged<T>(result: Result<T, WalError>) -> Result<Option<T>> {
     }
 }
 
-fn members_in_db(data: &DataDir) -> Result<Vec<Member>> {
-    let reader = bolt::Reader::open(&OsDisk, &data.db())?;
+fn read_db_members(data_dir: &DataDir) -> Result<Vec<Member>> {
+    let reader = bolt::Reader::open(&OsDisk, &data_dir.db())?;
     let mut cursor = reader.cursor(Bucket::Members.name())?;
     let mut members = Vec::new();
     let mut row = cursor.first()?;
@@ -99,17 +103,17 @@ fn members_in_db(data: &DataDir) -> Result<Vec<Member>> {
     Ok(members)
 }
 
-/// Returns every record of a member in the newest snapshot and in the entries after it.
-fn members_in_log(data: &DataDir) -> Result<Vec<Member>> {
+/// Returns all member records in the newest snapshot and in the WAL entries after it.
+fn read_wal_members(data_dir: &DataDir) -> Result<Vec<Member>> {
     let mut members = Vec::new();
-    if let Some(name) = snap::list(&OsDisk, &data.snap()).ok().and_then(|mut names| names.pop())
-        && let Ok(snapshot) = snap::load(&OsDisk, &data.snap(), name)
+    if let Some(name) = snap::list(&OsDisk, &data_dir.snap()).ok().and_then(|mut names| names.pop())
+        && let Ok(snapshot) = snap::load(&OsDisk, &data_dir.snap(), name)
         && let Ok(store) = V2Snapshot::parse(&snapshot.data)
     {
         members.extend(store.membership.members().cloned());
     }
 
-    for entry in unless_damaged(read_entries(data))?.unwrap_or_default() {
+    for entry in none_if_damaged(read_entries(data_dir))?.unwrap_or_default() {
         if let Ok(Some(change)) = ConfChangeV2::of_entry(&entry) {
             // Removals and promotions have no URLs.
             let member = Member::from_json(&change.context).ok();
@@ -121,10 +125,11 @@ fn members_in_log(data: &DataDir) -> Result<Vec<Member>> {
 
 /// Returns the entries after the newest snapshot. For a damaged log, returns the membership changes
 /// in which the member's repair would look for peers.
-fn read_entries(data: &DataDir) -> Result<Vec<Entry>, WalError> {
-    let wal = data.wal();
-    let replay = mainstay_wal::valid_snapshots(&OsDisk, &wal)
-        .and_then(|mut marks| mainstay_wal::read(&OsDisk, &wal, &marks.pop().unwrap_or_default()));
+fn read_entries(data_dir: &DataDir) -> Result<Vec<Entry>, WalError> {
+    let wal = data_dir.wal();
+    let replay = mainstay_wal::valid_snapshots(&OsDisk, &wal).and_then(|mut snapshots| {
+        mainstay_wal::read(&OsDisk, &wal, &snapshots.pop().unwrap_or_default())
+    });
     match replay {
         Err(error) if error.is_corrupt() => {
             let salvage = Salvage::open_without_end(&(Arc::new(OsDisk) as _), &wal)?;
@@ -139,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_ignores_scheme_and_case_but_not_host_or_port() {
+    fn has_address_ignores_scheme_and_case_but_not_host_or_port() {
         let member =
             Member { peer_urls: vec!["http://etcd-0.prod:2380".into()], ..Member::default() };
         let matches = |url| has_address(&member, &Url::parse(url).unwrap());

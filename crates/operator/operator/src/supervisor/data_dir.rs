@@ -1,10 +1,10 @@
-//! The member's data directory. Each change is one rename, so a kill leaves the old or the new state.
+//! The member's data directory. Each change is a single rename, so it is atomic across crashes.
 //!
 //! | entry | content |
 //! | --- | --- |
-//! | `member` | the member's log and db |
+//! | `member` | the member's WAL and database |
 //! | `replaced-TIME` | the data directory of a former member, which only an administrator deletes |
-//! | `staging` | a data directory that is being made, and has never served a client |
+//! | `staging` | a data directory that is being prepared, and has never served a client |
 //! | `recover` | an administrator's request to recover the cluster |
 
 use std::fs;
@@ -25,39 +25,46 @@ use tracing::warn;
 use super::process::{run, tool};
 
 const MEMBER: &str = Layout::MEMBER;
-const REPLACED: &str = "replaced-";
+const REPLACED_PREFIX: &str = "replaced-";
 
-pub(super) struct DataDir(PathBuf);
+/// The data directory of the supervised member.
+// RENAME DataDir=SupervisedDataDir
+pub(super) struct DataDir {
+    path: PathBuf,
+}
 
 impl DataDir {
     pub(super) fn new(path: &Path) -> DataDir {
-        DataDir(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()))
+        DataDir { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) }
     }
 
-    fn named<T>(&self, result: io::Result<T>) -> Result<T> {
-        result.with_context(|| self.0.display().to_string())
+    fn with_path_context<T>(&self, result: io::Result<T>) -> Result<T> {
+        result.with_context(|| self.path.display().to_string())
     }
 
-    /// Returns whether there is a log. Without one, etcd would begin a member by its flags.
+    /// Returns whether a WAL exists. Without one, etcd would create a new member from its flags.
     pub(super) fn has_member(&self) -> Result<bool> {
-        Ok(mainstay_wal::exists(&OsDisk, &Layout::new(&self.0).wal)?)
+        Ok(mainstay_wal::exists(&OsDisk, &Layout::new(&self.path).wal)?)
     }
 
-    /// Returns the ids in the log.
+    /// Reads the member ID and cluster ID from the WAL.
     pub(super) fn owner(&self) -> Result<Metadata, WalError> {
         mainstay_wal::owner(&OsDisk, &self.wal())
     }
 
+    // RENAME wal=wal_dir
     pub(super) fn wal(&self) -> PathBuf {
-        Layout::new(&self.0).wal
+        Layout::new(&self.path).wal
     }
 
+    // RENAME snap=snap_dir
     pub(super) fn snap(&self) -> PathBuf {
-        Layout::new(&self.0).snap
+        Layout::new(&self.path).snap
     }
 
+    // RENAME db=db_path
     pub(super) fn db(&self) -> PathBuf {
-        Layout::new(&self.0).db
+        Layout::new(&self.path).db
     }
 
     /// Returns the index of the last entry that the database has applied.
@@ -69,105 +76,132 @@ impl DataDir {
         Ok(u64::from_be_bytes(value[..].try_into().context("consistent_index is damaged")?))
     }
 
-    /// Returns what the directory holds while no member can run on it.
+    /// Creates the directory if necessary, and classifies it as new or as holding unusable data.
+    /// Call this only if it has no WAL.
+    // RENAME volume=classify_volume
     pub(super) fn volume(&self) -> Result<Volume> {
-        self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0))?;
+        self.with_path_context(
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path),
+        )?;
         // The parent of a mount point may be on a read-only image.
-        self.0.parent().map_or(Ok(()), |parent| self.named(sync_directory_if_supported(parent)))?;
-        for entry in self.named(fs::read_dir(&self.0))? {
-            let name = self.named(entry)?.file_name();
-            if name == MEMBER || name.to_string_lossy().starts_with(REPLACED) {
+        if let Some(parent) = self.path.parent() {
+            self.with_path_context(sync_directory_if_supported(parent))?;
+        }
+
+        for entry in self.with_path_context(fs::read_dir(&self.path))? {
+            let name = self.with_path_context(entry)?.file_name();
+            if name == MEMBER || name.to_string_lossy().starts_with(REPLACED_PREFIX) {
                 return Ok(Volume::Unusable);
             }
         }
         Ok(Volume::New)
     }
 
-    fn new_replaced(&self) -> PathBuf {
-        self.0.join(format!("{REPLACED}{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
+    fn new_replaced_path(&self) -> PathBuf {
+        self.path.join(format!(
+            "{REPLACED_PREFIX}{}",
+            jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")
+        ))
     }
 
-    /// Moves the member's files, if there are any, out of the way.
+    /// Moves the member's files, if there are any, to a new `replaced-TIME` directory.
     pub(super) fn set_aside(&self) -> Result<()> {
-        if !self.named(self.0.join(MEMBER).try_exists())? {
+        if !self.with_path_context(self.path.join(MEMBER).try_exists())? {
             return Ok(());
         }
-        let to = self.new_replaced();
-        self.named(fs::create_dir(&to))?;
-        if let Err(error) = fs::rename(self.0.join(MEMBER), to.join(MEMBER)) {
-            // Each attempt would leave one more empty directory.
-            let _ = fs::remove_dir(&to);
-            return self.named(Err(error));
+
+        let replaced_dir = self.new_replaced_path();
+        self.with_path_context(fs::create_dir(&replaced_dir))?;
+        if let Err(error) = fs::rename(self.path.join(MEMBER), replaced_dir.join(MEMBER)) {
+            // Otherwise every failed attempt would leave another empty directory.
+            let _ = fs::remove_dir(&replaced_dir);
+            return self.with_path_context(Err(error));
         }
-        self.named(sync_directory(&to).and(sync_directory(&self.0)))?;
-        log_former_data(&to);
+
+        self.with_path_context(sync_directory(&replaced_dir).and(sync_directory(&self.path)))?;
+        log_former_data(&replaced_dir);
         Ok(())
     }
 
-    /// Returns an empty directory in which a member can be prepared.
+    /// Creates an empty directory in which to prepare a member, deleting any earlier one.
+    // RENAME staging=create_staging_dir
     pub(super) fn staging(&self) -> Result<PathBuf> {
-        let staging = self.0.join("staging");
-        match fs::remove_dir_all(&staging) {
+        let staging_dir = self.path.join("staging");
+        match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            removed => self.named(removed)?,
+            result => self.with_path_context(result)?,
         }
-        self.named(fs::DirBuilder::new().mode(0o700).create(&staging)).map(|()| staging)
+        self.with_path_context(fs::DirBuilder::new().mode(0o700).create(&staging_dir))?;
+        Ok(staging_dir)
     }
 
-    /// Makes the member of a prepared data directory this one's. A former member is kept.
-    pub(super) fn install(&self, prepared: &Path) -> Result<()> {
+    /// Moves the member in `prepared_dir` into this directory. An existing member is set aside.
+    // RENAME install=install_member
+    pub(super) fn install(&self, prepared_dir: &Path) -> Result<()> {
         if self.has_member()? {
-            let other = self.new_replaced();
-            self.named(fs::rename(prepared, &other))?;
-            // After a power failure, the former member must not be in `staging`, which is deleted.
-            self.named(sync_directory(&self.0))?;
-            self.exchange_member(&other)?;
+            let replaced_dir = self.new_replaced_path();
+            self.with_path_context(fs::rename(prepared_dir, &replaced_dir))?;
+            // Sync before the swap. Otherwise a power failure could leave the former member in
+            // `staging`, which is deleted.
+            self.with_path_context(sync_directory(&self.path))?;
+            self.exchange_member(&replaced_dir)?;
         } else {
-            self.named(fs::rename(prepared.join(MEMBER), self.0.join(MEMBER)))?;
+            self.with_path_context(fs::rename(prepared_dir.join(MEMBER), self.path.join(MEMBER)))?;
         }
-        self.named(sync_directory(&self.0))?;
-        self.named(fs::remove_dir_all(self.0.join("staging")))
+
+        self.with_path_context(sync_directory(&self.path))?;
+        self.with_path_context(fs::remove_dir_all(self.path.join("staging")))
     }
 
-    /// Creates the empty db and log of a member that was just added. If etcd looked its id up by its peer
-    /// URL, a lagging peer could name the former member, whose log is lost.
+    /// Creates an empty database and WAL for a newly added member, which fixes its ID. If etcd
+    /// looked up the ID by peer URL, a lagging peer could return the former member, whose log is
+    /// lost.
     pub(super) fn create_member(&self, cluster: ClusterId, member: MemberId) -> Result<()> {
-        let staging = self.staging()?;
-        let Layout { snap, db, wal, .. } = Layout::new(&staging);
-        self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
+        let staging_dir = self.staging()?;
+        let Layout { snap, db, wal, .. } = Layout::new(&staging_dir);
+        self.with_path_context(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
+
         Backend::open(Arc::new(OsDisk), &db, OpenOptions::default(), &mut |_, _, _| {})?;
-        self.named(sync_directory(&snap))?;
+        self.with_path_context(sync_directory(&snap))?;
         Wal::create(Arc::new(OsDisk), &wal, Metadata { member, cluster })?;
-        self.install(&staging)
+        self.install(&staging_dir)
     }
 
     pub(super) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
+    // RENAME recovery_request=recovery_request_path
     pub(super) fn recovery_request(&self) -> PathBuf {
-        self.0.join("recover")
+        self.path.join("recover")
     }
 
-    /// Returns whether there was a request, which then counts only once.
+    /// Removes the recovery request file, and returns whether it existed.
     pub(super) fn take_recovery_request(&self) -> bool {
         fs::remove_file(self.recovery_request()).is_ok()
     }
 
     /// Makes the stopped member the only one of its cluster. Its old files are kept.
     pub(super) async fn recover(&self) -> Result<()> {
-        let other = self.new_replaced();
-        run(tool("etcdutl")?.args(["recover", "--apply", "--to"]).arg(&other).arg(&self.0)).await?;
-        self.exchange_member(&other)
+        let replaced_dir = self.new_replaced_path();
+        run(tool("etcdutl")?
+            .args(["recover", "--apply", "--to"])
+            .arg(&replaced_dir)
+            .arg(&self.path))
+        .await?;
+        self.exchange_member(&replaced_dir)
     }
 
-    /// Swaps this directory's member with the member of `other`, atomically.
-    fn exchange_member(&self, other: &Path) -> Result<()> {
-        let old = self.0.join(MEMBER);
-        let new = other.join(MEMBER);
-        self.named(renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE).map_err(Into::into))?;
-        log_former_data(other);
-        self.named(sync_directory(other).and(sync_directory(&self.0)))
+    /// Swaps this directory's member with the member of `other_dir`, atomically.
+    fn exchange_member(&self, other_dir: &Path) -> Result<()> {
+        let old_member_dir = self.path.join(MEMBER);
+        let new_member_dir = other_dir.join(MEMBER);
+        self.with_path_context(
+            renameat_with(CWD, &old_member_dir, CWD, &new_member_dir, RenameFlags::EXCHANGE)
+                .map_err(Into::into),
+        )?;
+        log_former_data(other_dir);
+        self.with_path_context(sync_directory(other_dir).and(sync_directory(&self.path)))
     }
 }
 

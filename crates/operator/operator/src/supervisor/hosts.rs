@@ -1,8 +1,9 @@
-//! What the supervisor asks of members and of other supervisors, and what it answers.
+//! Queries members and other supervisors, and responds to other supervisors' queries.
 //!
-//! While no member runs on a host, its supervisor answers plain HTTP on the peer port with its peer
-//! URL and `new`, `unusable`, `diverged` or `foreign INDEX`. Every response is checked against the
-//! URL that was asked, because the cached address of a pod may belong to another one by now.
+//! While no member runs on a host, its supervisor serves plain HTTP on the peer port. It responds
+//! with its peer URL and `new`, `unusable`, `diverged` or `foreign INDEX`. Every response is
+//! checked against the requested URL, because a pod's cached address may have been reassigned to
+//! another pod.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,23 +24,26 @@ use super::data_dir::DataDir;
 use super::settings::{Host, Settings};
 use crate::etcd::{Etcd, EtcdError};
 
-/// Timeout of an HTTP request.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A member that has answered a linearizable read.
+/// A connection to a member that has served a linearizable read, which proves it has a quorum.
+// RENAME Quorum=QuorumConnection
 pub(super) struct Quorum {
     pub(super) etcd: Etcd,
     pub(super) endpoint: String,
+    // RENAME cluster=cluster_id
     pub(super) cluster: u64,
 }
 
-/// Client of all hosts.
+/// Probes the members and supervisors on all hosts.
+// RENAME Hosts=HostProber
 pub(super) struct Hosts<'a> {
     settings: &'a Settings<'a>,
     options: Options,
-    /// One for each host, so that the failure of one keeps the connections to the others.
+    /// One client per host, so that an error on one does not drop the connections to the others.
     clients: Vec<Etcd>,
-    /// Why a member has refused the last look, such as a wrong password.
+    /// Why a member rejected the last query, for example because of a wrong password.
+    // RENAME refusal=credential_error
     refusal: Option<String>,
 }
 
@@ -50,16 +54,18 @@ impl<'a> Hosts<'a> {
         Hosts { settings, options, clients: Vec::new(), refusal: None }
     }
 
+    // RENAME refusal=credential_error
     pub(super) fn refusal(&self) -> Option<&str> {
         self.refusal.as_deref()
     }
 
-    /// Returns what the hosts say, without the size of the cluster.
+    /// Queries the hosts. The caller must fill in the desired cluster size.
+    // RENAME look=observe_hosts
     pub(super) async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
-        let Settings { hosts, own, .. } = self.settings;
+        let Settings { hosts, own: local_index, .. } = self.settings;
         let peers = vec![Peer::Unknown; hosts.len()];
         let mut view = View {
-            own: *own,
+            own: *local_index,
             volume,
             size: None,
             peers,
@@ -67,25 +73,37 @@ impl<'a> Hosts<'a> {
             members: Vec::new(),
             leads: false,
         };
-        let Some((host, list)) = self.member_list(volume).await else {
-            view.peers = join_all(hosts.iter().map(|host| self.ask_without_quorum(host))).await;
+
+        let Some((host, response)) = self.fetch_linearizable_members(volume).await else {
+            view.peers = join_all(hosts.iter().map(|host| self.probe_without_quorum(host))).await;
             if matches!(volume, Volume::Member(_)) {
-                view.members = self.local_member_list(&hosts[*own]).await.unwrap_or_default();
+                view.members = self
+                    .fetch_members_from_peer_port(&hosts[*local_index])
+                    .await
+                    .unwrap_or_default();
             }
             return (view, None);
         };
-        let header = list.header.unwrap_or_default();
+
+        let header = response.header.unwrap_or_default();
         view.has_quorum = true;
-        view.leads = host == *own && self.is_leader(host, header.member_id).await;
-        let member = |it: &pb::Member| self.member(it.id, &it.peer_ur_ls, it.is_learner);
-        view.members = list.members.iter().map(member).collect();
-        // A follower's supervisor decides nothing about other members.
-        let asked = view.members.iter().filter(|member| view.leads || member.host == Some(*own));
-        for host in
-            join_all(asked.map(|member| self.serving_host(member))).await.into_iter().flatten()
-        {
+        view.leads = host == *local_index && self.is_leader(host, header.member_id).await;
+        view.members = response
+            .members
+            .iter()
+            .map(|member| self.resolve_member(member.id, &member.peer_ur_ls, member.is_learner))
+            .collect();
+
+        // Only the leader's supervisor makes decisions about other members, so only it probes them.
+        let probes = view
+            .members
+            .iter()
+            .filter(|member| view.leads || member.host == Some(*local_index))
+            .map(|member| self.host_if_serving(member));
+        for host in join_all(probes).await.into_iter().flatten() {
             view.peers[host] = Peer::Serves;
         }
+
         let etcd = self.clients[host].clone();
         let endpoint = hosts[host].client_url.to_string();
         (view, Some(Quorum { etcd, endpoint, cluster: header.cluster_id }))
@@ -97,69 +115,100 @@ impl<'a> Hosts<'a> {
         self.clients[host].status(endpoint).await.is_ok_and(|status| status.leader == id)
     }
 
-    fn member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Member {
+    /// Builds the planner's member record, identifying the member's host by its peer URL.
+    fn resolve_member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Member {
         let has_url = |host: &Host| peer_urls.iter().any(|url| url == host.peer_url.as_str());
         Member { id, host: self.settings.hosts.iter().position(has_url), is_learner }
     }
 
-    /// Returns a linearizable member list and its source, which is this host if possible.
-    async fn member_list(&mut self, volume: Volume) -> Option<(usize, pb::MemberListResponse)> {
-        let Settings { hosts, own, .. } = self.settings;
+    /// Returns a linearizable member list and the index of the host that served it. The local
+    /// member is tried first.
+    async fn fetch_linearizable_members(
+        &mut self,
+        volume: Volume,
+    ) -> Option<(usize, pb::MemberListResponse)> {
+        let Settings { hosts, own: local_index, .. } = self.settings;
         let password = self.settings.root_password().ok().flatten();
         let login = password.map(|password| Login::Password { user: "root".to_owned(), password });
         if self.clients.is_empty() || login != self.options.login {
             self.options.login = login;
             self.clients = hosts.iter().map(|_| Etcd::new(self.options.clone())).collect();
         }
-        let refusal = std::cell::Cell::new(None);
-        let ask = async |host: usize| {
-            let list = self.clients[host].member_list(hosts[host].client_url.as_str()).await;
-            let list = list.map_err(|error| refusal.set(refusal.take().or(why_refused(&error))))?;
-            let id = list.header.map_or(0, |header| header.member_id);
-            let url = hosts[host].peer_url.to_string();
-            let is_there =
-                list.members.iter().any(|it| it.id == id && it.peer_ur_ls.contains(&url));
-            if is_there { Ok((host, list)) } else { Err(()) }
+
+        let credential_error = std::cell::Cell::new(None);
+        let query_host = async |host: usize| {
+            let endpoint = hosts[host].client_url.as_str();
+            let response = match self.clients[host].member_list(endpoint).await {
+                Ok(response) => response,
+                Err(error) => {
+                    let first_error = credential_error.take().or(describe_credential_error(&error));
+                    credential_error.set(first_error);
+                    return Err(());
+                }
+            };
+
+            let responder_id = response.header.map_or(0, |header| header.member_id);
+            let peer_url = hosts[host].peer_url.to_string();
+            let is_expected_member = response
+                .members
+                .iter()
+                .any(|member| member.id == responder_id && member.peer_ur_ls.contains(&peer_url));
+            if is_expected_member { Ok((host, response)) } else { Err(()) }
         };
-        let mut found =
-            if matches!(volume, Volume::Member(_)) { ask(*own).await.ok() } else { None };
-        if found.is_none() && hosts.len() > 1 {
-            let others = (0..hosts.len()).filter(|host| host != own);
-            found = select_ok(others.map(|host| ask(host).boxed_local())).await.ok().map(|it| it.0);
+
+        let mut result = if matches!(volume, Volume::Member(_)) {
+            query_host(*local_index).await.ok()
+        } else {
+            None
+        };
+        if result.is_none() && hosts.len() > 1 {
+            let other_hosts = (0..hosts.len()).filter(|host| host != local_index);
+            let queries = other_hosts.map(|host| query_host(host).boxed_local());
+            result = select_ok(queries).await.ok().map(|(first_success, _)| first_success);
         }
-        self.refusal = refusal.take().filter(|_| found.is_none());
-        found
+        self.refusal = credential_error.take().filter(|_| result.is_none());
+        result
     }
 
-    /// Returns the members that a host's member knows. Its peer port answers without a quorum.
-    async fn local_member_list(&self, host: &Host) -> Option<Vec<Member>> {
+    /// Returns the member list as known to the member on `host`. This works without a quorum.
+    async fn fetch_members_from_peer_port(&self, host: &Host) -> Option<Vec<Member>> {
         #[derive(serde::Deserialize)]
-        struct Listed {
+        struct ListedMember {
             id: u64,
             #[serde(rename = "peerURLs")]
             peer_urls: Vec<String>,
             #[serde(rename = "isLearner", default)]
             is_learner: bool,
         }
+
         let url = host.peer_url.as_str();
-        let text = get(url, &tls_options(&self.settings.member.peer_tls), "/members").await?;
-        let listed: Vec<Listed> = serde_json::from_str(&text).ok()?;
-        Some(listed.iter().map(|it| self.member(it.id, &it.peer_urls, it.is_learner)).collect())
+        let body =
+            get_with_timeout(url, &tls_options(&self.settings.member.peer_tls), "/members").await?;
+        let members: Vec<ListedMember> = serde_json::from_str(&body).ok()?;
+        Some(
+            members
+                .iter()
+                .map(|member| self.resolve_member(member.id, &member.peer_urls, member.is_learner))
+                .collect(),
+        )
     }
 
-    /// Returns how the response of a waiting supervisor begins. It has the founder, because hosts
-    /// that list each other in different orders would both found a cluster.
-    fn greeting(&self, host: &Host) -> String {
+    /// Returns the prefix of the response from the supervisor on `host`. It includes the first
+    /// host, because hosts that list each other in different orders would otherwise both bootstrap.
+    fn response_prefix(&self, host: &Host) -> String {
         format!("{} {}", self.settings.hosts[0].peer_url, host.peer_url)
     }
 
-    async fn ask_without_quorum(&self, host: &Host) -> Peer {
-        if self.local_member_list(host).await.is_some() {
-            return self.committed_index(host).await.map_or(Peer::Unknown, Peer::Survivor);
+    async fn probe_without_quorum(&self, host: &Host) -> Peer {
+        if self.fetch_members_from_peer_port(host).await.is_some() {
+            return self.fetch_commit_index(host).await.map_or(Peer::Unknown, Peer::Survivor);
         }
-        let plain = host.peer_url.as_str().replacen("https:", "http:", 1);
-        let body = get(&plain, &Options::default(), "/supervisor").await.unwrap_or_default();
-        match body.strip_prefix(&self.greeting(host)) {
+
+        let http_url = host.peer_url.as_str().replacen("https:", "http:", 1);
+        let body = get_with_timeout(&http_url, &Options::default(), "/supervisor")
+            .await
+            .unwrap_or_default();
+        match body.strip_prefix(&self.response_prefix(host)) {
             Some(" new") => Peer::New,
             Some(" unusable") => Peer::Unusable,
             state => state
@@ -168,32 +217,38 @@ impl<'a> Hosts<'a> {
         }
     }
 
-    /// Returns the commit index of a member, which without a quorum only a metrics listener tells.
-    /// Members that have none on all addresses count as equal.
-    async fn committed_index(&self, host: &Host) -> Option<u64> {
-        let is_public = |url: &&Url| matches!(url.host(), "0.0.0.0" | "::");
-        let Some(url) = self.settings.member.listen_metrics_urls.iter().find(is_public) else {
+    /// Reads a member's commit index from its metrics, the only source that works without a quorum.
+    /// If no metrics listener is bound to all addresses, returns 0 so that all members rank
+    /// equally.
+    async fn fetch_commit_index(&self, host: &Host) -> Option<u64> {
+        let is_wildcard = |url: &&Url| matches!(url.host(), "0.0.0.0" | "::");
+        let Some(url) = self.settings.member.listen_metrics_urls.iter().find(is_wildcard) else {
             return Some(0);
         };
+
         let options = if url.is_tls() { &self.options } else { &Options::default() };
-        let text = get(url.with_host(host.peer_url.host()).as_str(), options, "/metrics").await?;
-        let value =
-            text.lines().find_map(|it| it.strip_prefix("etcd_server_proposals_committed_total "));
+        let metrics =
+            get_with_timeout(url.with_host(host.peer_url.host()).as_str(), options, "/metrics")
+                .await?;
+        let value = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("etcd_server_proposals_committed_total "));
         value?.parse::<f64>().ok().map(|index| index as u64)
     }
 
-    /// Returns the host of a member if it serves. A learner accepts no login, so HTTP is used.
-    async fn serving_host(&self, member: &Member) -> Option<usize> {
+    /// Returns the member's host index if it is healthy. Uses HTTP, because learners reject logins.
+    async fn host_if_serving(&self, member: &Member) -> Option<usize> {
         let path = format!("/health?exclude=NOSPACE&serializable={}", member.is_learner);
         let url = self.settings.hosts[member.host?].client_url.as_str();
-        get(url, &self.options, &path).await.and(member.host)
+        get_with_timeout(url, &self.options, &path).await.and(member.host)
     }
 
-    /// Listens on the peer port, and returns the task that answers other supervisors.
+    /// Binds the peer port, and returns a future that reports `volume` to other supervisors.
+    // RENAME answer_with=serve_volume_state
     pub(super) fn answer_with(
         &self,
         volume: Volume,
-        data: &DataDir,
+        data_dir: &DataDir,
     ) -> Result<impl Future<Output = Infallible> + use<>> {
         let url = self.settings.member.listen_peer_urls.first().context("no --listen-peer-urls")?;
         let address = mainstay_types::url::Origin::parse(url.as_str()).context("no peer port")?;
@@ -201,16 +256,17 @@ impl<'a> Hosts<'a> {
             .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
             .and_then(tokio::net::TcpListener::from_std)
             .with_context(|| format!("cannot listen on {url}"))?;
+
         let state = match volume {
             Volume::New => "new".to_owned(),
             // Other hosts do not count this data as lost, and so offer no recovery without it.
             Volume::Diverged(_) => "diverged".to_owned(),
             // A copy is restored from its database alone, so its log does not count.
             Volume::Foreign(_) => {
-                let index = data.applied_index().unwrap_or_else(|error| {
+                let index = data_dir.applied_index().unwrap_or_else(|error| {
                     warn!(
                         "cannot read {}, so other copies are preferred: {error:#}",
-                        data.db().display()
+                        data_dir.db().display()
                     );
                     0
                 });
@@ -218,41 +274,45 @@ impl<'a> Hosts<'a> {
             }
             _ => "unusable".to_owned(),
         };
-        let body = format!("{} {state}", self.greeting(&self.settings.hosts[self.settings.own]));
+        let body =
+            format!("{} {state}", self.response_prefix(&self.settings.hosts[self.settings.own]));
         let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+
         Ok(async move {
             loop {
                 let Ok((mut socket, _)) = listener.accept().await else {
-                    tokio::time::sleep(TIMEOUT).await;
+                    tokio::time::sleep(HTTP_TIMEOUT).await;
                     continue;
                 };
                 let response = response.clone();
-                tokio::spawn(timeout(TIMEOUT, async move {
-                    // Members also connect, and must not take this for a member's response.
+                tokio::spawn(timeout(HTTP_TIMEOUT, async move {
+                    // Members connect here too, and must not mistake this for a peer's response.
                     let mut request = [0; 1024];
                     let len = socket.read(&mut request).await?;
-                    let is_asked = request[..len].starts_with(b"GET /supervisor ");
-                    socket.write_all(if is_asked { response.as_bytes() } else { b"" }).await
+                    let is_supervisor_request = request[..len].starts_with(b"GET /supervisor ");
+                    socket
+                        .write_all(if is_supervisor_request { response.as_bytes() } else { b"" })
+                        .await
                 }));
             }
         })
     }
 }
 
-async fn get(endpoint: &str, options: &Options, path: &str) -> Option<String> {
-    timeout(TIMEOUT, http_get(endpoint, options, path)).await.ok()?.ok()
+async fn get_with_timeout(endpoint: &str, options: &Options, path: &str) -> Option<String> {
+    timeout(HTTP_TIMEOUT, http_get(endpoint, options, path)).await.ok()?.ok()
 }
 
-/// Returns the text of an error that waiting does not end: one of a password or a certificate.
-fn why_refused(error: &EtcdError) -> Option<String> {
-    let first: &(dyn std::error::Error + 'static) = error;
-    let causes = std::iter::successors(Some(first), |cause| cause.source());
+/// Returns the error's message if a password or certificate caused it, which waiting cannot fix.
+fn describe_credential_error(error: &EtcdError) -> Option<String> {
+    let outer_error: &(dyn std::error::Error + 'static) = error;
+    let causes = std::iter::successors(Some(outer_error), |cause| cause.source());
     // TLS reports a rejected certificate as invalid data.
     let is_tls_failure = causes
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::InvalidData);
     let is_denied =
-        [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY].iter().any(|named| error.is(named));
+        [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY].iter().any(|api_error| error.is(api_error));
     let is_bad_file =
         matches!(error, EtcdError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
     (is_tls_failure || is_denied || is_bad_file).then(|| error.to_string())
@@ -260,11 +320,12 @@ fn why_refused(error: &EtcdError) -> Option<String> {
 
 /// Returns the options of a client that has the member's own certificate.
 fn tls_options(files: &TlsFiles) -> Options {
-    let pair =
+    let clone_pair =
         |cert: &Option<_>, key: &Option<_>| Option::zip(Clone::clone(cert), Clone::clone(key));
     Options {
         ca_file: files.trusted_ca.clone(),
-        identity: pair(&files.client_cert, &files.client_key).or(pair(&files.cert, &files.key)),
+        identity: clone_pair(&files.client_cert, &files.client_key)
+            .or(clone_pair(&files.cert, &files.key)),
         skip_verify: files.auto,
         ..Options::default()
     }

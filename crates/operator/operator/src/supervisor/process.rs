@@ -7,34 +7,37 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A running program, which is killed when this is dropped.
+/// A child process that is killed on drop.
+// RENAME Process=ChildProcess
 pub(super) struct Process(Child);
 
 impl Process {
     pub(super) fn start(command: &mut Command) -> Result<Process> {
-        let child = command.stdin(Stdio::null()).spawn();
-        child
-            .map(Process)
-            .with_context(|| format!("cannot start {}", command.get_program().display()))
+        let child = command
+            .stdin(Stdio::null())
+            .spawn()
+            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
+        Ok(Process(child))
     }
 
+    // RENAME runs=is_running
     pub(super) fn runs(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
     }
 
     pub(super) async fn wait(&mut self) -> Result<ExitStatus> {
-        let mut exits = signal(SignalKind::child())?;
+        let mut sigchld = signal(SignalKind::child())?;
         loop {
             if let Some(status) = self.0.try_wait()? {
                 return Ok(status);
             }
-            exits.recv().await;
+            sigchld.recv().await;
         }
     }
 
-    /// Asks the program to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(super) async fn stop(mut self) -> Result<ExitStatus> {
-        // The id of a child that was waited for may belong to another process.
+        // Once a child has been reaped, its PID may belong to another process.
         if self.runs() {
             kill_process(Pid::from_child(&self.0), Signal::TERM)?;
         }
@@ -44,13 +47,14 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail only for a process that has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Returns the exit code that reports a status, as a shell does. SIGTERM is etcd's ordinary end.
+/// Converts a status to an exit code as a shell does, except that SIGTERM counts as success,
+/// because that is how etcd normally exits.
 pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
     match status.signal() {
         Some(signal) if signal == Signal::TERM.as_raw() => ExitCode::SUCCESS,
@@ -59,18 +63,21 @@ pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
     }
 }
 
-/// Returns a command for `etcdctl` or `etcdutl`, which lie beside this program.
+/// Returns a command for `etcdctl` or `etcdutl`, which are installed next to this binary.
+// RENAME tool=tool_command
 pub(super) fn tool(name: &str) -> Result<Command> {
     Ok(Command::new(std::env::current_exe()?.with_file_name(name)))
 }
 
-/// Runs a tool. If it fails, the error has the last line of its output.
+/// Runs a tool. If it fails, the error contains the last line of its output.
+// RENAME run=run_tool
 pub(super) async fn run(command: &mut Command) -> Result<()> {
     let (reader, writer) = std::io::pipe()?;
-    let started = Process::start(command.stdout(writer.try_clone()?).stderr(writer));
-    // The pipe ends only when the command has dropped its ends too.
+    let spawn_result = Process::start(command.stdout(writer.try_clone()?).stderr(writer));
+    // Drop the write ends that `command` holds, or the reader would never see EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let mut process = started?;
+    let mut process = spawn_result?;
+
     let output = tokio::task::spawn_blocking(|| std::io::read_to_string(reader)).await?;
     let status = process.wait().await?;
     let output = output.unwrap_or_default();

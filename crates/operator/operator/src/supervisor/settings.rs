@@ -1,4 +1,4 @@
-//! The supervisor's own flags, and what it reads from those of the member.
+//! The supervisor's flags, and the settings that it derives from the member's flags.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use mainstay_config::{Config, Input, Loaded, Url};
 
 /// Flags of `supervise`.
 #[derive(Clone, Debug, clap::Args)]
+// RENAME Flags=SuperviseArgs
 pub(crate) struct Flags {
     /// StatefulSet of this pod. Its replica count sets how many hosts are members (default: all).
     #[arg(long, value_name = "NAME")]
@@ -33,37 +34,39 @@ pub(crate) struct Flags {
 }
 
 /// An entry of `--initial-cluster`.
+// RENAME Host=ClusterHost
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) peer_url: Url,
-    /// The first client URL of this host's member, with the host of `peer_url`.
+    /// The local member's first client URL, with its host name taken from `peer_url`.
     pub(super) client_url: Url,
 }
 
-/// Everything that the supervisor is told.
+/// The supervisor's validated configuration.
+// RENAME Settings=SupervisorSettings
 pub(super) struct Settings<'a> {
     pub(super) flags: &'a Flags,
     pub(super) member: Box<Config>,
-    /// In the order of `--initial-cluster`.
+    /// All hosts, in the order of `--initial-cluster`.
     pub(super) hosts: Vec<Host>,
-    /// Position of this host.
+    /// The index of this host in `hosts`.
+    // RENAME own=local_index
     pub(super) own: usize,
 }
 
 impl Settings<'_> {
-    /// Reads the member's settings as the member will. A wrong one ends the start here, before the
-    /// member's failure could be taken for a fault of its data.
+    /// Parses the member's configuration exactly as the member will. An invalid setting aborts
+    /// startup here, before the member's failure could be mistaken for a problem with its data.
     pub(super) fn new(flags: &Flags) -> Result<Settings<'_>> {
-        let text = |text: std::ffi::OsString| mainstay_config::to_text(&text);
-        let env: Vec<_> = std::env::vars_os().map(|(name, it)| (text(name), text(it))).collect();
+        let env: Vec<_> = std::env::vars_os()
+            .map(|(name, value)| {
+                (mainstay_config::to_text(&name), mainstay_config::to_text(&value))
+            })
+            .collect();
         let args = &flags.command[1..];
         let read_file = &|path: &str| fs::read_to_string(path);
-        let member = match mainstay_config::load(&Input {
-            args,
-            env: &env,
-            read_file,
-            default_host: &|| None,
-        }) {
+        let input = Input { args, env: &env, read_file, default_host: &|| None };
+        let member = match mainstay_config::load(&input) {
             Loaded::Run { config, .. } => config,
             Loaded::Refused { invalid, .. } => {
                 bail!("the member's settings are invalid: {invalid}")
@@ -75,6 +78,7 @@ impl Settings<'_> {
                 )
             }
         };
+
         ensure!(
             member.wal_dir.is_none(),
             "--wal-dir is not supported: the log must be in --data-dir"
@@ -83,9 +87,10 @@ impl Settings<'_> {
             !member.force_new_cluster,
             "--force-new-cluster would bootstrap a cluster on every host"
         );
+
         let client_url =
             member.advertise_client_urls.first().context("no --advertise-client-urls")?;
-        let host = |entry: &str| {
+        let parse_host = |entry: &str| {
             let (name, url) = entry.split_once('=').unwrap_or((entry, ""));
             let peer_url =
                 Url::parse(url).with_context(|| format!("--initial-cluster: {entry}"))?;
@@ -93,25 +98,31 @@ impl Settings<'_> {
             Ok(Host { name: name.to_owned(), peer_url, client_url })
         };
         let entries = member.initial_cluster.split(',').filter(|entry| !entry.is_empty());
-        let hosts = entries.map(host).collect::<Result<Vec<Host>>>()?;
+        let hosts = entries.map(parse_host).collect::<Result<Vec<Host>>>()?;
+
         let is_unique = |host: &Host| {
-            let clashes = |it: &&Host| it.name == host.name || it.client_url == host.client_url;
-            hosts.iter().filter(clashes).count() == 1
+            let is_duplicate =
+                |other: &&Host| other.name == host.name || other.client_url == host.client_url;
+            hosts.iter().filter(is_duplicate).count() == 1
         };
         ensure!(
             hosts.iter().all(is_unique),
             "each entry of --initial-cluster needs its own name and host"
         );
-        let own = hosts.iter().position(|host| host.name == member.name);
-        let own = own.with_context(|| format!("--initial-cluster lacks {}", member.name))?;
-        // With another host's name, this one would replace that host's member.
-        let listed = &hosts[own].peer_url;
+
+        let local_index = hosts
+            .iter()
+            .position(|host| host.name == member.name)
+            .with_context(|| format!("--initial-cluster lacks {}", member.name))?;
+        // A host that was given another host's name would replace that host's member.
+        let listed_url = &hosts[local_index].peer_url;
         ensure!(
-            member.initial_advertise_peer_urls.contains(listed),
-            "--initial-cluster has {}={listed}, which is missing from --initial-advertise-peer-urls",
+            member.initial_advertise_peer_urls.contains(listed_url),
+            "--initial-cluster has {}={listed_url}, which is missing from \
+             --initial-advertise-peer-urls",
             member.name
         );
-        Ok(Settings { flags, member, hosts, own })
+        Ok(Settings { flags, member, hosts, own: local_index })
     }
 
     /// Reads the password, which may change while the supervisor runs.

@@ -1,4 +1,4 @@
-//! What the supervisor reads from the API server of Kubernetes. It writes nothing there.
+//! The supervisor's read-only queries to the Kubernetes API server.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{Api, Client, Config};
 use tokio::time::timeout;
 
-/// Timeout of a call. A member that is asked to stop waits for one.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of an API request. It is short because shutting down waits for one such request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The StatefulSet of this pod, whose template for claims is named `data`.
+/// This pod's StatefulSet, whose volume claim template must be named `data`.
 pub(super) struct StatefulSet {
     name: String,
     client: Client,
@@ -24,21 +24,23 @@ impl StatefulSet {
         Ok(StatefulSet { name: name.to_owned(), client: Client::try_from(config)? })
     }
 
-    /// Returns the number of replicas.
+    /// Fetches the desired number of replicas.
     pub(super) async fn replicas(&self) -> Result<usize> {
         let api = Api::<apps::StatefulSet>::default_namespaced(self.client.clone());
-        let scale = timeout(TIMEOUT, api.get_scale(&self.name)).await.context("no response")??;
-        // The response omits a zero.
+        let scale =
+            timeout(REQUEST_TIMEOUT, api.get_scale(&self.name)).await.context("no response")??;
+        // The API server omits `replicas` if it is zero.
         Ok(scale.spec.and_then(|spec| spec.replicas).unwrap_or(0).try_into()?)
     }
 
     /// Returns whether the API server confirms that a pod has no volume.
     pub(super) async fn lacks_claim(&self, pod: &str) -> bool {
         let api = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());
-        matches!(timeout(TIMEOUT, api.get_opt(&format!("data-{pod}"))).await, Ok(Ok(None)))
+        matches!(timeout(REQUEST_TIMEOUT, api.get_opt(&format!("data-{pod}"))).await, Ok(Ok(None)))
     }
 
-    /// Returns the beginning of a command that runs in a pod.
+    /// Returns the `kubectl exec` prefix for running a command in `pod`.
+    // RENAME exec=kubectl_exec_prefix
     pub(super) fn exec(&self, pod: &str) -> String {
         format!("kubectl -n {} exec {pod} -- ", self.client.default_namespace())
     }

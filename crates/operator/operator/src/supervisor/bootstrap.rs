@@ -1,0 +1,151 @@
+//! Bootstraps a single-member cluster: empty, from a backup, or from a copied volume's database.
+//!
+//! The member first runs in the staging directory, where no client can reach it. A cluster with a
+//! root password is therefore never unprotected, and an interrupted bootstrap has no lasting
+//! effect.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use mainstay_client::Options;
+use mainstay_config::ArchiveConfig;
+use mainstay_encryption::Keys;
+use tracing::info;
+
+use super::data_dir::DataDir;
+use super::process::{Process, run, tool};
+use super::settings::Settings;
+use crate::etcd::Etcd;
+
+/// Creates the first member of a new cluster and installs it in `data_dir`.
+// RENAME found=bootstrap_cluster
+pub(super) async fn found(settings: &Settings<'_>, data_dir: &DataDir) -> Result<()> {
+    let staging_dir = data_dir.staging()?;
+    let prepared_dir = staging_dir.join("data");
+    let local_host = &settings.hosts[settings.own];
+    let mut identity_flags: Vec<OsString> = vec![
+        format!("--name={}", local_host.name).into(),
+        format!("--initial-advertise-peer-urls={}", local_host.peer_url).into(),
+        format!("--initial-cluster={0}={1}", local_host.name, local_host.peer_url).into(),
+        // A unique token yields IDs that no earlier cluster on these hosts has used.
+        format!("--initial-cluster-token={}", jiff::Timestamp::now().as_nanosecond()).into(),
+    ];
+    identity_flags.extend(["--data-dir".into(), prepared_dir.clone().into()]);
+
+    let is_copy = data_dir.has_member()?;
+    let source = if is_copy {
+        Some(data_dir.db())
+    } else {
+        prepare_initial_snapshot(settings, &staging_dir).await?
+    };
+    if let Some(snapshot) = source {
+        let mut etcdutl = tool("etcdutl")?;
+        etcdutl.args(["snapshot", "restore"]).arg(&snapshot).args(&identity_flags);
+        // Unlike a snapshot file, a member's database does not end with a hash.
+        etcdutl.args(is_copy.then_some("--skip-hash-check"));
+        run(&mut etcdutl)
+            .await
+            .with_context(|| format!("cannot restore {}", snapshot.display()))?;
+    }
+
+    initialize_in_staging(settings, &staging_dir, &identity_flags).await?;
+    data_dir.install(&prepared_dir)?;
+    info!("bootstrapped a cluster");
+    Ok(())
+}
+
+/// Returns the snapshot file to bootstrap from, exporting it from an archive if requested.
+/// Returns `None` for an empty cluster, but fails if the member's archive already contains data.
+async fn prepare_initial_snapshot(
+    settings: &Settings<'_>,
+    staging_dir: &Path,
+) -> Result<Option<PathBuf>> {
+    let flags = settings.flags;
+    let archive = settings.member.archive.as_ref();
+    if let Some(file) = &flags.restore_snapshot {
+        ensure!(file.exists(), "waiting for the snapshot file {}", file.display());
+        return Ok(Some(file.clone()));
+    }
+
+    let mut etcdctl = tool("etcdctl")?;
+    etcdctl
+        .envs(archive.and_then(|archive| Some(("ETCD_ARCHIVE_CONFIG", archive.config.as_ref()?))));
+    etcdctl.envs(archive.and_then(|archive| Some(("ETCD_ARCHIVE_KEYS", archive.keys.as_ref()?))));
+    if let Some(url) = &flags.restore_archive {
+        let file = staging_dir.join("exported.db");
+        let restore_point_flag = match &flags.restore_time {
+            Some(time) => format!("--to-time={time}"),
+            None => "--latest".to_owned(),
+        };
+        etcdctl.args(["archive", "export", &restore_point_flag, url]).arg(&file);
+        run(&mut etcdctl).await.with_context(|| format!("cannot restore from {url}"))?;
+        return Ok(Some(file));
+    }
+
+    let Some(archive) = archive.cloned() else { return Ok(None) };
+    let url = archive.url.clone();
+    let is_empty = tokio::task::spawn_blocking(move || is_archive_empty(&archive))
+        .await?
+        .with_context(|| format!("cannot tell whether {url} contains a cluster's data"))?;
+    ensure!(
+        is_empty,
+        "all volumes are empty, but {url} contains the data of a cluster. Restore it with the \
+         chart's value restore.archive or with --restore-archive, or archive to another URL"
+    );
+    Ok(None)
+}
+
+/// Returns whether an archive has no objects. Damaged and encrypted objects count as data.
+fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
+    let keys = Arc::new(Keys::new(config.keys.as_deref()));
+    let archive = mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, None)?;
+    for timeline in archive.timelines()? {
+        if !archive.objects(timeline)?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Starts the member on Unix sockets in `staging_dir`, sets the root password, and stops it again.
+async fn initialize_in_staging(
+    settings: &Settings<'_>,
+    staging_dir: &Path,
+    identity_flags: &[OsString],
+) -> Result<()> {
+    let [client_url, peer_url] =
+        ["c", "p"].map(|name| format!("unix://{}", staging_dir.join(name).display()));
+    let mut etcd = Command::new(&settings.flags.command[0]);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_member_env_var(name)) {
+        etcd.env_remove(name);
+    }
+
+    let version = settings.member.initial_cluster_version;
+    etcd.args(identity_flags)
+        .arg(format!("--initial-cluster-version={}.{}", version.major, version.minor));
+    etcd.arg(format!("--bcrypt-cost={}", settings.member.auth.bcrypt_cost));
+    etcd.args(["--log-level=error", "--listen-peer-urls", &peer_url]);
+    etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls"]);
+    etcd.arg(settings.hosts[settings.own].client_url.as_str());
+
+    let mut member = Process::start(&mut etcd)?;
+
+    while mainstay_client::http_get(&client_url, &Options::default(), "/version").await.is_err() {
+        ensure!(member.runs(), "the new member has exited");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    if let Some(password) = settings.root_password()? {
+        Etcd::new(Options::default()).enable_auth(&client_url, &password).await?;
+    }
+    member.stop().await?;
+    Ok(())
+}
+
+fn is_member_env_var(variable: &OsString) -> bool {
+    variable.as_encoded_bytes().starts_with(b"ETCD_") || variable == "NOTIFY_SOCKET"
+}
