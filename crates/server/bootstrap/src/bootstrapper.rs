@@ -17,29 +17,29 @@ use crate::resolver::Resolver;
 use crate::url_compare::UrlComparer;
 use crate::{Error, Timeouts, discovery_v2, discovery_v3, peers, srv, tls};
 
-/// Configuration, resolver and HTTP client of a bootstrap.
-pub(crate) struct Bootstrapper<'a, N> {
+/// Runs a bootstrap. Creating a cluster is implemented here, and joining one in `join.rs`.
+pub(crate) struct Bootstrapper<'a, R> {
     pub(crate) config: &'a Config,
-    pub(crate) resolver: N,
+    pub(crate) resolver: R,
     pub(crate) http: Http,
     pub(crate) timeouts: Timeouts,
 }
 
-impl<'a, N: Resolver> Bootstrapper<'a, N> {
-    pub(crate) fn new(config: &'a Config, names: N, waits: Timeouts) -> Result<Self, Error> {
+impl<'a, R: Resolver> Bootstrapper<'a, R> {
+    pub(crate) fn new(config: &'a Config, resolver: R, timeouts: Timeouts) -> Result<Self, Error> {
         let http = Http {
             tls: tls::peer_tls(config)?,
             server_name: None,
-            // As in etcd: 1 s for the queue, and an election timeout.
+            // As in etcd: 1 s for queueing delays, plus one election timeout.
             dial_timeout: Duration::from_secs(1) + config.election_timeout,
             proxy: None,
             uses_proxy_variables: true,
         };
-        Ok(Bootstrapper { config, resolver: names, http, timeouts: waits })
+        Ok(Bootstrapper { config, resolver, http, timeouts })
     }
 
     pub(crate) async fn run(&mut self) -> Result<Bootstrap, Error> {
-        let (list, token) = self.list().await?;
+        let (list, token) = self.initial_cluster_and_token().await?;
         self.http.server_name = srv::peer_server_name(self.config, &list);
         match self.config.initial_cluster_state {
             ClusterState::New => self.create_cluster(&list, &token).await,
@@ -47,27 +47,30 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         }
     }
 
-    /// Returns the member list from the flags, and the token that is part of all ids. With a
-    /// discovery service, the list has only this member, and the token is the service's.
-    async fn list(&self) -> Result<(MemberList, String), Error> {
+    /// Returns the configured member list and the token from which IDs are derived. With a
+    /// discovery service, these are a list of just this member and the discovery token.
+    async fn initial_cluster_and_token(&self) -> Result<(MemberList, String), Error> {
         let config = self.config;
         let token = config.initial_cluster_token.clone();
-        let alone = || MemberList::of(&config.name, &config.initial_advertise_peer_urls);
+
+        let list_local_member =
+            || MemberList::of(&config.name, &config.initial_advertise_peer_urls);
         if !config.discovery.endpoints.is_empty() {
-            return Ok((alone(), config.discovery.token.clone()));
+            return Ok((list_local_member(), config.discovery.token.clone()));
         }
         if !config.discovery_url.is_empty() {
-            return Ok((alone(), config.discovery_url.clone()));
+            return Ok((list_local_member(), config.discovery_url.clone()));
         }
-        let text = if config.discovery_srv.is_empty() {
+
+        let initial_cluster = if config.discovery_srv.is_empty() {
             config.initial_cluster.clone()
         } else {
             srv::members(config, &self.resolver).await.map_err(Error::setup)?
         };
-        let list = MemberList::parse(&text).map_err(Error::setup)?;
+        let list = MemberList::parse(&initial_cluster).map_err(Error::setup)?;
         if !config.discovery_srv.is_empty() && list.urls_of(&config.name).is_none() {
-            let why = format!("cannot find local etcd member {:?} in SRV records", config.name);
-            return Err(Error::Setup(why));
+            let message = format!("cannot find local etcd member {:?} in SRV records", config.name);
+            return Err(Error::Setup(message));
         }
         Ok((list, token))
     }
@@ -78,39 +81,45 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         if list.has_duplicate_url() {
             return Err(Error::Refused(format!("initial cluster {list} has duplicate url")));
         }
+
         let members = list.initial_members(token).map_err(Error::refused)?;
-        // Use the listed URLs for the id, because they may name hosts that are advertised by
-        // address.
-        let own = list.urls_of(&self.config.name).unwrap_or_default();
-        let own: Vec<String> = own.iter().map(Url::to_string).collect();
-        let me = member_id(&own, token, None);
-        self.check_not_bootstrapped(me, &members).await?;
+        // Derive the ID from the listed URLs, as the other members do. They may differ from the
+        // advertised URLs by using hostnames instead of addresses.
+        let listed_urls = list.urls_of(&self.config.name).unwrap_or_default();
+        let peer_urls: Vec<String> = listed_urls.iter().map(Url::to_string).collect();
+        let local_id = member_id(&peer_urls, token, None);
+        self.check_not_bootstrapped(local_id, &members).await?;
         if !self.discovers() {
-            return Ok(Bootstrap::New { me, members });
+            return Ok(Bootstrap::New { me: local_id, members });
         }
-        let found = if self.config.discovery_url.is_empty() {
+
+        let discovery_result = if self.config.discovery_url.is_empty() {
             info!("Bootstrapping cluster using v3 discovery.");
-            discovery_v3::join(&self.config.discovery, me, &list.to_string(), self.timeouts).await
+            discovery_v3::join(&self.config.discovery, local_id, &list.to_string(), self.timeouts)
+                .await
         } else {
             let url = &self.config.discovery_url;
             let proxy = &self.config.discovery_proxy;
-            discovery_v2::join(url, me, &list.to_string(), proxy, self.timeouts).await
+            discovery_v2::join(url, local_id, &list.to_string(), proxy, self.timeouts).await
         };
-        let text = found.map_err(|why| self.discovery_error(&why))?;
-        let all = MemberList::parse(&text).map_err(Error::refused)?;
-        if all.has_duplicate_url() {
-            return Err(Error::Refused(format!("discovery cluster {all} has duplicate url")));
+        let initial_cluster =
+            discovery_result.map_err(|error| self.report_discovery_error(&error))?;
+
+        let full_list = MemberList::parse(&initial_cluster).map_err(Error::refused)?;
+        if full_list.has_duplicate_url() {
+            return Err(Error::Refused(format!("discovery cluster {full_list} has duplicate url")));
         }
-        let members = all.initial_members(token).map_err(Error::refused)?;
+        let members = full_list.initial_members(token).map_err(Error::refused)?;
         // If two members share a name, this member is missing from the list. etcd would start with
-        // an id that no other member knows.
-        if !members.iter().any(|member| member.id == me) {
-            return Err(self.discovery_error(&DiscoveryError::DuplicateName));
+        // an ID that no other member knows.
+        if !members.iter().any(|member| member.id == local_id) {
+            return Err(self.report_discovery_error(&DiscoveryError::DuplicateName));
         }
-        Ok(Bootstrap::New { me, members })
+        Ok(Bootstrap::New { me: local_id, members })
     }
 
     /// Returns whether a discovery service provides the member list.
+    // RENAME discovers=uses_discovery_service
     pub(crate) fn discovers(&self) -> bool {
         !self.config.discovery.endpoints.is_empty() || !self.config.discovery_url.is_empty()
     }
@@ -120,6 +129,7 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         Duration::from_secs(5) + 2 * self.config.election_timeout
     }
 
+    // RENAME check_has_local=check_local_member_listed
     pub(crate) fn check_has_local(&self, list: &MemberList) -> Result<(), Error> {
         let name = &self.config.name;
         match list.urls_of(name) {
@@ -130,60 +140,77 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         }
     }
 
-    /// Checks that this member is listed with the URLs that it advertises. The texts are etcd's.
+    /// Checks that this member is listed with the URLs that it advertises.
     async fn check_advertised_urls(&self, list: &MemberList) -> Result<(), Error> {
         let name = &self.config.name;
-        let advertised = &self.config.initial_advertise_peer_urls;
-        let listed = list.urls_of(name).unwrap_or_default();
+        let advertised_urls = &self.config.initial_advertise_peer_urls;
+        let listed_urls = list.urls_of(name).unwrap_or_default();
         let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
             pause: self.timeouts.resolve_pause,
         };
-        let Err(why) = comparer.check_equal(advertised, listed).await else { return Ok(()) };
-        let lacking = |these: &[Url], those: &[Url]| -> Vec<String> {
-            let missing = these.iter().filter(|url| !those.contains(url));
-            missing.map(Url::to_string).collect()
+        let Err(mismatch) = comparer.check_equal(advertised_urls, listed_urls).await else {
+            return Ok(());
         };
-        let all = advertised.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
-        let own = MemberList::of(name, advertised);
-        let extra = lacking(listed, advertised);
-        let missing = lacking(advertised, listed);
-        Err(Error::Refused(if !extra.is_empty() {
-            let extra: Vec<String> = extra.iter().map(|url| format!("{name}={url}")).collect();
+
+        let subtract = |urls: &[Url], other_urls: &[Url]| -> Vec<String> {
+            urls.iter().filter(|url| !other_urls.contains(url)).map(Url::to_string).collect()
+        };
+        let unadvertised_urls = subtract(listed_urls, advertised_urls);
+        let unlisted_urls = subtract(advertised_urls, listed_urls);
+        let flag_value = advertised_urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
+        let local_list = MemberList::of(name, advertised_urls);
+
+        // The messages match etcd's.
+        let message = if !unadvertised_urls.is_empty() {
+            let entries: Vec<String> =
+                unadvertised_urls.iter().map(|url| format!("{name}={url}")).collect();
             format!(
-                "--initial-cluster has {} but missing from --initial-advertise-peer-urls={all} \
-                 ({why})",
-                extra.join(",")
+                "--initial-cluster has {} but missing from \
+                 --initial-advertise-peer-urls={flag_value} ({mismatch})",
+                entries.join(",")
             )
-        } else if !missing.is_empty() {
+        } else if !unlisted_urls.is_empty() {
             format!(
-                "--initial-advertise-peer-urls has {} but missing from --initial-cluster={own}",
-                missing.join(",")
+                "--initial-advertise-peer-urls has {} but missing from \
+                 --initial-cluster={local_list}",
+                unlisted_urls.join(",")
             )
         } else {
-            format!("failed to resolve {all} to match --initial-cluster={own} ({why})")
-        }))
+            format!(
+                "failed to resolve {flag_value} to match --initial-cluster={local_list} \
+                 ({mismatch})"
+            )
+        };
+        Err(Error::Refused(message))
     }
 
-    /// Refuses a member that has run before and now has an empty directory: it has lost its vote,
-    /// and could vote twice. If no other member replies, the start is allowed.
-    async fn check_not_bootstrapped(&self, me: MemberId, members: &[Member]) -> Result<(), Error> {
+    /// Fails if this member has run before. With an empty data directory it has forgotten its
+    /// vote, so it could vote twice in one term. The check passes if no other member responds.
+    async fn check_not_bootstrapped(
+        &self,
+        local_id: MemberId,
+        members: &[Member],
+    ) -> Result<(), Error> {
         let urls = self.urls_of_others(members);
-        let asked = peers::members_of_any(&self.http, urls, self.timeouts.previous_run).await;
-        let Some(existing) = asked else { return Ok(()) };
-        match existing.members.iter().find(|known| known.id == me) {
-            Some(known) if !known.client_urls.is_empty() => {
-                Err(Error::Refused(format!("member {me} has already been bootstrapped")))
+        let response = peers::members_of_any(&self.http, urls, self.timeouts.previous_run).await;
+        let Some(cluster) = response else { return Ok(()) };
+
+        // A member publishes its client URLs when it first runs.
+        match cluster.members.iter().find(|member| member.id == local_id) {
+            Some(member) if !member.client_urls.is_empty() => {
+                Err(Error::Refused(format!("member {local_id} has already been bootstrapped")))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the peer URLs of the other members, sorted by their text.
+    /// Returns the peer URLs of the other members in lexicographic order.
+    // RENAME urls_of_others=remote_peer_urls
     pub(crate) fn urls_of_others(&self, members: &[Member]) -> Vec<Url> {
-        let others = members.iter().filter(|member| member.name != self.config.name);
-        let mut urls: Vec<Url> = others
+        let remote_members = members.iter().filter(|member| member.name != self.config.name);
+        let mut urls: Vec<Url> = remote_members
             .flat_map(|member| &member.peer_urls)
             .filter_map(|url| Url::parse(url).ok())
             .collect();
@@ -191,21 +218,21 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         urls
     }
 
-    /// Logs advice, as etcd does, and returns the error.
-    fn discovery_error(&self, why: &DiscoveryError) -> Error {
-        let v3 = &self.config.discovery;
-        if v3.endpoints.is_empty() {
+    /// Logs etcd's troubleshooting advice for `error`, and converts it to a bootstrap error.
+    fn report_discovery_error(&self, error: &DiscoveryError) -> Error {
+        let v3_config = &self.config.discovery;
+        if v3_config.endpoints.is_empty() {
             let url = &self.config.discovery_url;
-            discovery_v2::explain(why, url, self.config);
+            discovery_v2::explain(error, url, self.config);
         } else {
             warn!(
-                "discovery-token" = %v3.token,
-                "discovery-endpoints" = %v3.endpoints.join(","),
-                error = %why,
+                "discovery-token" = %v3_config.token,
+                "discovery-endpoints" = %v3_config.endpoints.join(","),
+                error = %error,
                 "failed to bootstrap; discovery token was already used"
             );
             warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
         }
-        Error::Discovery(why.to_string())
+        Error::Discovery(error.to_string())
     }
 }

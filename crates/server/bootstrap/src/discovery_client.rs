@@ -1,4 +1,4 @@
-//! Client of a v3 discovery service: tries its endpoints in turn, and logs in if a user is given.
+//! Client for a v3 discovery service, with endpoint failover and optional authentication.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tonic::{Request, Status, Streaming};
 
 use crate::discovery_error::{CallError, DiscoveryError};
 
-/// Connection to one of the service's endpoints. After a failure the next endpoint is used.
+/// Uses one endpoint of the discovery service at a time, and moves to the next after a failure.
 pub(crate) struct DiscoveryClient<'a> {
-    settings: &'a DiscoveryConfig,
+    config: &'a DiscoveryConfig,
     options: Options,
-    /// Index of the endpoint in use.
-    endpoint: usize,
-    open: Option<OpenConnection>,
+    /// Index of the current endpoint in `config.endpoints`.
+    endpoint_index: usize,
+    connection: Option<OpenConnection>,
 }
 
 struct OpenConnection {
@@ -29,125 +29,155 @@ struct OpenConnection {
     token: Option<AsciiMetadataValue>,
 }
 
-/// A watch, which ends when this value is dropped.
-pub(crate) struct Watch {
-    /// Responses of the service.
+/// An open watch. Dropping it closes the stream.
+pub(crate) struct WatchStream {
     pub(crate) responses: Streaming<pb::WatchResponse>,
-    _requests: mpsc::Sender<pb::WatchRequest>,
+    /// Keeps the request half of the stream open.
+    _request_sender: mpsc::Sender<pb::WatchRequest>,
 }
 
 impl<'a> DiscoveryClient<'a> {
-    /// Connects, and logs in if there are a user and a password.
+    /// Connects, and authenticates if a user and a password are configured.
     ///
     /// # Errors
-    /// The service refuses the login. As in etcd, an unreachable service is no error yet: the first
-    /// call reports it.
+    /// Fails if the service rejects the credentials, or if only one of the client certificate and
+    /// its key is configured. As in etcd, an unreachable service is not reported until the first
+    /// call.
     pub(crate) async fn open(
-        settings: &'a DiscoveryConfig,
+        config: &'a DiscoveryConfig,
     ) -> Result<DiscoveryClient<'a>, DiscoveryError> {
-        if settings.cert.is_some() != settings.key.is_some() {
-            let key = settings.key.clone().unwrap_or_default();
-            let cert = settings.cert.clone().unwrap_or_default();
+        if config.cert.is_some() != config.key.is_some() {
+            let key = config.key.clone().unwrap_or_default();
+            let cert = config.cert.clone().unwrap_or_default();
             return Err(DiscoveryError::HalfIdentity { key, cert });
         }
-        let mut service =
-            DiscoveryClient { settings, options: options(settings), endpoint: 0, open: None };
-        match service.connect().await {
-            Ok(_) => Ok(service),
-            Err(ConnectFailure::Refused(why)) => Err(why.into()),
-            Err(ConnectFailure::Unreachable(_)) => Ok(service),
+
+        let mut client = DiscoveryClient {
+            config,
+            options: client_options(config),
+            endpoint_index: 0,
+            connection: None,
+        };
+        match client.connect().await {
+            Ok(_) => Ok(client),
+            Err(ConnectFailure::Refused(error)) => Err(error.into()),
+            Err(ConnectFailure::Unreachable(_)) => Ok(client),
         }
     }
 
     /// Reads a range of keys linearizably.
     pub(crate) async fn range(
         &mut self,
-        ask: pb::RangeRequest,
+        request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, CallError> {
-        let settings = self.settings;
-        self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
-            open.client.kv().range(open.with_token(ask)).await.map(tonic::Response::into_inner)
+        let config = self.config;
+        self.call_with_timeout(config.request_timeout, async |connection: &OpenConnection| {
+            connection
+                .client
+                .kv()
+                .range(connection.attach_token(request))
+                .await
+                .map(tonic::Response::into_inner)
         })
         .await
     }
 
-    /// Puts a key.
-    pub(crate) async fn put(&mut self, ask: pb::PutRequest) -> Result<pb::PutResponse, CallError> {
-        let settings = self.settings;
-        self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
-            open.client.kv().put(open.with_token(ask)).await.map(tonic::Response::into_inner)
-        })
-        .await
-    }
-
-    /// Opens a watch. Only the opening has a timeout, not the responses.
-    pub(crate) async fn watch(&mut self, ask: pb::WatchCreateRequest) -> Result<Watch, CallError> {
-        let settings = self.settings;
-        self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
-            let (asks, stream) = mpsc::channel(1);
-            let union = pb::watch_request::RequestUnion::CreateRequest(ask);
-            let first = pb::WatchRequest { request_union: Some(union) };
-            asks.try_send(first).expect("a new channel has room");
-            let answers =
-                open.client.watch().watch(open.with_token(ReceiverStream::new(stream))).await;
-            Ok(Watch { responses: answers?.into_inner(), _requests: asks })
-        })
-        .await
-    }
-
-    /// Selects the next endpoint, on a new connection, for the next call.
-    pub(crate) fn next_endpoint(&mut self) {
-        self.open = None;
-        self.endpoint = (self.endpoint + 1) % self.settings.endpoints.len().max(1);
-    }
-
-    async fn with_timeout<T>(
+    /// Writes a key, within the configured request timeout.
+    pub(crate) async fn put(
         &mut self,
-        limit: Duration,
+        request: pb::PutRequest,
+    ) -> Result<pb::PutResponse, CallError> {
+        let config = self.config;
+        self.call_with_timeout(config.request_timeout, async |connection: &OpenConnection| {
+            connection
+                .client
+                .kv()
+                .put(connection.attach_token(request))
+                .await
+                .map(tonic::Response::into_inner)
+        })
+        .await
+    }
+
+    /// Opens a watch. The request timeout applies to opening the stream, not to its responses.
+    pub(crate) async fn watch(
+        &mut self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<WatchStream, CallError> {
+        let config = self.config;
+        self.call_with_timeout(config.request_timeout, async |connection: &OpenConnection| {
+            let (sender, receiver) = mpsc::channel(1);
+            let create_request = pb::WatchRequest {
+                request_union: Some(pb::watch_request::RequestUnion::CreateRequest(request)),
+            };
+            sender.try_send(create_request).expect("a new channel has capacity");
+
+            let requests = connection.attach_token(ReceiverStream::new(receiver));
+            let responses = connection.client.watch().watch(requests).await?.into_inner();
+            Ok(WatchStream { responses, _request_sender: sender })
+        })
+        .await
+    }
+
+    /// Drops the connection, so that the next call connects to the next endpoint.
+    // RENAME next_endpoint=switch_endpoint
+    pub(crate) fn next_endpoint(&mut self) {
+        self.connection = None;
+        self.endpoint_index = (self.endpoint_index + 1) % self.config.endpoints.len().max(1);
+    }
+
+    /// Connects if necessary and runs `call`. Any failure switches to the next endpoint.
+    async fn call_with_timeout<T>(
+        &mut self,
+        time_limit: Duration,
         call: impl AsyncFnOnce(&OpenConnection) -> Result<T, Status>,
     ) -> Result<T, CallError> {
-        let outcome = timeout(limit, async {
-            let open = self
-                .connect()
-                .await
-                .map_err(|(ConnectFailure::Unreachable(why) | ConnectFailure::Refused(why))| why)?;
-            call(open).await.map_err(CallError::from)
+        let result = timeout(time_limit, async {
+            let connection = self.connect().await.map_err(
+                |(ConnectFailure::Unreachable(error) | ConnectFailure::Refused(error))| error,
+            )?;
+            call(connection).await.map_err(CallError::from)
         })
         .await
         .unwrap_or(Err(CallError::Timeout));
-        if outcome.is_err() {
+
+        if result.is_err() {
             self.next_endpoint();
         }
-        outcome
+        result
     }
 
     async fn connect(&mut self) -> Result<&OpenConnection, ConnectFailure> {
-        if self.open.is_none() {
-            let endpoint = &self.settings.endpoints[self.endpoint];
-            let connecting = Client::connect(endpoint.trim(), &self.options);
-            let client = timeout(self.options.dial_timeout, connecting)
+        if self.connection.is_none() {
+            let endpoint = &self.config.endpoints[self.endpoint_index];
+            let connect_future = Client::connect(endpoint.trim(), &self.options);
+            let client = timeout(self.options.dial_timeout, connect_future)
                 .await
                 .map_err(|_| ConnectFailure::Unreachable(CallError::Timeout))?
-                .map_err(|e| ConnectFailure::Unreachable(CallError::Connect(e)))?;
-            let token = self.token(&client).await?;
-            self.open = Some(OpenConnection { client, token });
+                .map_err(|error| ConnectFailure::Unreachable(CallError::Connect(error)))?;
+            let token = self.authenticate(&client).await?;
+            self.connection = Some(OpenConnection { client, token });
         }
-        Ok(self.open.as_ref().expect("it was just filled"))
+        Ok(self.connection.as_ref().expect("the connection was opened above"))
     }
 
-    /// Like Go's client, log in only with both a user and a password. A service without
-    /// authentication is no error.
-    async fn token(&self, client: &Client) -> Result<Option<AsciiMetadataValue>, ConnectFailure> {
-        let name = &self.settings.user;
-        let password = self.settings.password.text();
+    /// Fetches an auth token. As in the Go client, no token is used unless both a user and a
+    /// password are configured and the service has authentication enabled.
+    async fn authenticate(
+        &self,
+        client: &Client,
+    ) -> Result<Option<AsciiMetadataValue>, ConnectFailure> {
+        let name = &self.config.user;
+        let password = self.config.password.text();
         if name.is_empty() || password.is_empty() {
             return Ok(None);
         }
-        let ask = pb::AuthenticateRequest { name: name.clone(), password: password.to_owned() };
-        let mut auth: AuthClient<_> = client.auth();
-        match auth.authenticate(ask).await {
-            Ok(answer) => {
-                let token = AsciiMetadataValue::try_from(answer.into_inner().token);
+
+        let request = pb::AuthenticateRequest { name: name.clone(), password: password.to_owned() };
+        let mut auth_client: AuthClient<_> = client.auth();
+        match auth_client.authenticate(request).await {
+            Ok(response) => {
+                let token = AsciiMetadataValue::try_from(response.into_inner().token);
                 Ok(token.ok())
             }
             Err(status) if status.message() == mainstay_grpc::errors::AUTH_NOT_ENABLED.text => {
@@ -162,8 +192,8 @@ impl<'a> DiscoveryClient<'a> {
 }
 
 impl OpenConnection {
-    fn with_token<T>(&self, ask: T) -> Request<T> {
-        let mut request = Request::new(ask);
+    fn attach_token<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
         }
@@ -171,23 +201,23 @@ impl OpenConnection {
     }
 }
 
-/// Reason why a connection failed.
+/// Distinguishes an unreachable endpoint from one that rejects the credentials.
 enum ConnectFailure {
     Unreachable(CallError),
     Refused(CallError),
 }
 
-/// Returns the options that the flags describe, as Go's client reads them: TLS is used if a file is
-/// given or if plain connections are refused. Without a CA file, the machine's CAs apply.
-fn options(settings: &DiscoveryConfig) -> Options {
+/// Converts the discovery flags to client options. As in the Go client, TLS is used if a TLS file
+/// is configured or insecure transport is disabled. Without a CA file, the system's CAs are used.
+fn client_options(config: &DiscoveryConfig) -> Options {
     Options {
-        dial_timeout: settings.dial_timeout,
-        keepalive_time: settings.keepalive_time,
-        keepalive_timeout: settings.keepalive_timeout,
-        wants_tls: !settings.insecure_transport,
-        ca_file: settings.ca.clone(),
-        identity: settings.cert.clone().zip(settings.key.clone()),
-        skip_verify: settings.insecure_skip_verify,
+        dial_timeout: config.dial_timeout,
+        keepalive_time: config.keepalive_time,
+        keepalive_timeout: config.keepalive_timeout,
+        wants_tls: !config.insecure_transport,
+        ca_file: config.ca.clone(),
+        identity: config.cert.clone().zip(config.key.clone()),
+        skip_verify: config.insecure_skip_verify,
         receive_bytes_max: BOOTSTRAP_RESPONSE_BYTES_MAX,
         uses_proxy_variables: true,
         ..Options::default()

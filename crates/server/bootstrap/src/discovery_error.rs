@@ -1,4 +1,4 @@
-//! Errors of both kinds of discovery, in etcd's words.
+//! Errors of v2 and v3 discovery. The messages match etcd's.
 
 use std::path::PathBuf;
 
@@ -8,18 +8,18 @@ use tonic::Status;
 
 use crate::http::HttpError;
 
-/// Reason why a discovery service gives no cluster.
+/// Failure to obtain the member list from a discovery service.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DiscoveryError {
-    /// The cluster already has all members, and this one is not among them.
+    /// The cluster has reached its size without this member.
     #[error("discovery: cluster is full")]
     FullCluster,
     #[error("discovery: size key not found")]
     SizeNotFound,
-    /// The size is no valid number of members.
+    /// The size key does not contain a valid member count.
     #[error("discovery: size key is bad")]
     BadSize,
-    /// Two members have one name.
+    /// Two members have the same name.
     #[error("discovery: found duplicate name")]
     DuplicateName,
     #[error("discovery: found duplicate id")]
@@ -33,16 +33,18 @@ pub(crate) enum DiscoveryError {
     #[error("discovery: bad discovery endpoint")]
     BadEndpoint,
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
+    // RENAME HalfIdentity=IncompleteKeyPair
     HalfIdentity { key: PathBuf, cert: PathBuf },
     #[error(transparent)]
     Unreachable(Unreachable),
     #[error(transparent)]
+    // RENAME Keys=KeysApi
     Keys(#[from] Failure),
     #[error(transparent)]
     Call(#[from] CallError),
 }
 
-/// Reason why a call to a v3 service failed.
+/// Failure of a gRPC call to a v3 discovery service.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     #[error(transparent)]
@@ -52,8 +54,9 @@ pub(crate) enum CallError {
     #[error("{}", .0.message())]
     Status(Box<Status>),
     #[error("the service closed the watch")]
+    // RENAME WatchEnded=WatchClosed
     WatchEnded,
-    /// The service canceled a watch, with a text of its own.
+    /// The service canceled the watch.
     #[error("{reason}")]
     WatchCanceled { reason: String },
 }
@@ -64,7 +67,7 @@ impl From<Status> for CallError {
     }
 }
 
-/// Error of the keys API.
+/// Body of an error response from the v2 keys API.
 #[derive(Debug, Default, Deserialize, thiserror::Error)]
 #[error("{code}: {message} ({cause}) [{index}]")]
 #[serde(default)]
@@ -76,10 +79,11 @@ pub(crate) struct ApiError {
     index: u64,
 }
 
-/// Reason why a request to the keys API failed.
+/// Failure of a request to the v2 keys API.
 #[derive(Debug, thiserror::Error)]
+// RENAME Failure=KeysApiError
 pub(crate) enum Failure {
-    /// The service is unreachable or has no leader. A retry may succeed where etcd retries, too.
+    /// The service is unreachable or has no leader. This is retried wherever etcd retries it.
     #[error("client: etcd cluster is unavailable or misconfigured; error #0: {0}\n")]
     Unreachable(Unreachable),
     #[error("context deadline exceeded")]
@@ -89,14 +93,17 @@ pub(crate) enum Failure {
     #[error(
         "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint"
     )]
+    // RENAME Json=InvalidJson
     Json,
-    /// The response has no body: the server has ended a long watch.
+    /// The response has no body, which happens when the server closes an idle watch.
     #[error("client: response body is empty")]
+    // RENAME Empty=EmptyBody
     Empty,
 }
 
-/// Reason why the keys API is unreachable.
+/// Reason why the v2 keys API is considered unreachable.
 #[derive(Debug, thiserror::Error)]
+// RENAME Unreachable=UnreachableError
 pub(crate) enum Unreachable {
     #[error("location header not set")]
     NoLocation,

@@ -1,8 +1,8 @@
-//! Discovery by the old keys API (`--discovery URL`, removed after etcd 3.5), which any etcd with
-//! v2 keys serves.
+//! Discovery through the v2 keys API (`--discovery URL`, removed after etcd 3.5). Any etcd that
+//! serves this API can act as the discovery service.
 //!
-//! The URL names a directory. `_config/size` in it holds the number of members, and each member
-//! registers beside it.
+//! The URL refers to a directory. Its key `_config/size` holds the cluster size, and each member
+//! registers by creating a key in the directory.
 
 use std::time::Duration;
 
@@ -20,52 +20,64 @@ use crate::list::MemberList;
 use crate::proxy::Proxy;
 use crate::{Timeouts, tls};
 
-/// Error code of the API for a key that already exists.
-const NODE_EXISTS: i64 = 105;
-/// Maximum number of redirections (as in Go's client).
+/// v2 API error code for a key that already exists.
+const ERROR_CODE_NODE_EXISTS: i64 = 105;
+/// Maximum number of redirects to follow, as in the Go client.
 const REDIRECTS_MAX: usize = 10;
 
-/// Registers `me` as `own` (`name=url,...`), waits for the other members, and returns the list of
-/// all. The service is reached through `proxy`, if that is not empty.
+/// Registers `member_info` (`name=url,...`) under `local_id`, waits for the other members, and
+/// returns the full member list in the same format. Connects through `proxy` unless it is empty.
 ///
 /// # Errors
-/// The errors are those of etcd 3.5.
+/// Fails with etcd 3.5's message if a URL or the cluster size is invalid, the cluster is full, an
+/// ID or name is registered twice, or a request fails that cannot be retried.
+// RENAME join=join_cluster
 pub(crate) async fn join(
     url: &str,
-    me: MemberId,
-    own: &str,
+    local_id: MemberId,
+    member_info: &str,
     proxy: &str,
-    waits: Timeouts,
+    timeouts: Timeouts,
 ) -> Result<String, DiscoveryError> {
     let proxy = Proxy::parse(proxy)?;
     let (target, path) =
-        split(url).filter(|(_, path)| !path.contains('?')).ok_or(DiscoveryError::InvalidUrl)?;
+        split_url(url).filter(|(_, path)| !path.contains('?')).ok_or(DiscoveryError::InvalidUrl)?;
     let directory = clean(&path);
+
     let http = Http {
         tls: tls::discovery_tls(),
         server_name: None,
-        dial_timeout: waits.discovery_dial,
+        dial_timeout: timeouts.discovery_dial,
         proxy,
         uses_proxy_variables: false,
     };
     let mut discovery =
-        Discovery { http, target, directory, me, url, timeouts: waits, failures: 0 };
-    discovery.join(own).await
+        V2Discovery { http, target, directory, local_id, url, timeouts, failure_count: 0 };
+    discovery.join(member_info).await
 }
 
-/// Logs the failure with etcd 3.5's message.
-pub(crate) fn explain(why: &DiscoveryError, url: &str, config: &Config) {
-    match why {
+/// Logs etcd 3.5's troubleshooting advice for `error`.
+// RENAME explain=log_failure_advice
+pub(crate) fn explain(error: &DiscoveryError, url: &str, config: &Config) {
+    match error {
         DiscoveryError::DuplicateId => {
-            warn!(name = %config.name, "discovery-token" = url, error = %why, "member has been registered with discovery service");
-            warn!("data-dir" = %config.data_dir.display(), "but could not find valid cluster configuration");
+            warn!(
+                name = %config.name,
+                "discovery-token" = url,
+                error = %error,
+                "member has been registered with discovery service"
+            );
+            warn!(
+                "data-dir" = %config.data_dir.display(),
+                "but could not find valid cluster configuration"
+            );
             warn!("check data dir if previous bootstrap succeeded");
             warn!("or use a new discovery token if previous bootstrap failed");
         }
         DiscoveryError::DuplicateName => {
             warn!(
                 "discovery-token" = url,
-                error = %why,
+                error = %error,
                 "member with duplicated name has already been registered"
             );
             warn!("cURL the discovery token URL for details");
@@ -74,7 +86,7 @@ pub(crate) fn explain(why: &DiscoveryError, url: &str, config: &Config) {
         _ => {
             warn!(
                 "discovery-token" = url,
-                error = %why,
+                error = %error,
                 "failed to bootstrap; discovery token was already used"
             );
             warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
@@ -82,193 +94,213 @@ pub(crate) fn explain(why: &DiscoveryError, url: &str, config: &Config) {
     }
 }
 
-struct Discovery<'a> {
+/// One member's session with a v2 discovery service.
+struct V2Discovery<'a> {
     http: Http,
     target: Target,
     /// Path of the URL, under which the members register.
     directory: String,
-    me: MemberId,
+    local_id: MemberId,
     url: &'a str,
     timeouts: Timeouts,
-    /// Number of failures in a row.
-    failures: u32,
+    /// Number of failed attempts so far, which determines the backoff.
+    failure_count: u32,
 }
 
-/// Node of the keys API, with the fields that this client reads.
+/// A key or directory of the v2 API, reduced to the fields that discovery needs.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Node {
+struct KeyNode {
     #[serde(default)]
     key: String,
     #[serde(default)]
     value: String,
     #[serde(default)]
-    nodes: Vec<Node>,
+    nodes: Vec<KeyNode>,
     #[serde(default)]
     created_index: u64,
     #[serde(default)]
     modified_index: u64,
 }
 
-impl Node {
+impl KeyNode {
     fn name(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
     }
 }
 
 #[derive(Debug, Deserialize)]
-struct Success {
+struct SuccessBody {
     #[serde(default)]
-    node: Node,
+    node: KeyNode,
 }
 
-/// Registered members at one index.
+/// The members that had registered as of `index`.
 struct Registrations {
-    /// Members in the order of their registration.
-    members: Vec<Node>,
+    /// Members in registration order.
+    members: Vec<KeyNode>,
+    /// Expected number of members.
     size: usize,
     index: u64,
 }
 
-/// Result of one read of the service's state.
-enum PollResult {
-    Read(Registrations),
+/// Outcome of one attempt to read the registrations.
+enum ReadOutcome {
+    Success(Registrations),
     Retry(Failure),
     Failed(DiscoveryError),
 }
 
-impl Discovery<'_> {
-    async fn join(&mut self, own: &str) -> Result<String, DiscoveryError> {
+impl V2Discovery<'_> {
+    async fn join(&mut self, member_info: &str) -> Result<String, DiscoveryError> {
         // Check first, so that a full cluster is detected before anything is written.
-        self.check().await?;
-        self.register(own).await?;
-        let found = self.check().await?;
-        let (members, size) = self.wait(found).await?;
-        let list: Vec<&str> = members.iter().map(|node| node.value.as_str()).collect();
-        let list = list.join(",");
+        self.check_cluster().await?;
+        self.register(member_info).await?;
+        let registrations = self.check_cluster().await?;
+        let (members, size) = self.wait_for_peers(registrations).await?;
+
+        let entries: Vec<&str> = members.iter().map(|node| node.value.as_str()).collect();
+        let list = entries.join(",");
         match MemberList::parse(&list) {
             Err(_) => Err(DiscoveryError::InvalidUrl),
-            Ok(parsed) if parsed.len() != size => Err(DiscoveryError::DuplicateName),
+            Ok(parsed_list) if parsed_list.len() != size => Err(DiscoveryError::DuplicateName),
             Ok(_) => Ok(list),
         }
     }
 
     /// Creates this member's key, which must not exist, and waits until the server reports it.
-    async fn register(&mut self, own: &str) -> Result<(), DiscoveryError> {
-        let key = self.own_key();
-        let put = HttpRequest {
+    async fn register(&mut self, member_info: &str) -> Result<(), DiscoveryError> {
+        let key = self.local_member_key();
+        let put_request = HttpRequest {
             method: hyper::Method::PUT,
             path: format!("{key}?prevExist=false"),
-            form: Some(format!("value={}", escaped(own))),
+            form: Some(format!("value={}", query_escape(member_info))),
         };
-        let node = match self.keys(put, self.timeouts.discovery).await {
+
+        let node = match self.send_keys_request(put_request, self.timeouts.discovery).await {
             Ok((node, _)) => node,
-            Err(Failure::Api(error)) if error.code == NODE_EXISTS => {
+            Err(Failure::Api(error)) if error.code == ERROR_CODE_NODE_EXISTS => {
                 return Err(DiscoveryError::DuplicateId);
             }
-            // Do not retry: a second PUT would find the first.
-            Err(Failure::Unreachable(why)) => return Err(DiscoveryError::Unreachable(why)),
+            // Do not retry: if the first PUT was applied, a second would report a duplicate ID.
+            Err(Failure::Unreachable(error)) => return Err(DiscoveryError::Unreachable(error)),
             Err(failure) => return Err(failure.into()),
         };
-        self.next(&key, node.created_index, false).await?;
+
+        self.wait_for_change(&key, node.created_index, false).await?;
         Ok(())
     }
 
-    async fn check(&mut self) -> Result<Registrations, DiscoveryError> {
-        let found = loop {
-            match self.poll().await {
-                PollResult::Read(found) => break found,
-                PollResult::Failed(why) => return Err(why),
-                PollResult::Retry(failure) => self.back_off("cluster status check", &failure).await,
+    /// Reads the registrations, with retries. Fails if the cluster is full without this member.
+    async fn check_cluster(&mut self) -> Result<Registrations, DiscoveryError> {
+        let registrations = loop {
+            match self.read_registrations().await {
+                ReadOutcome::Success(registrations) => break registrations,
+                ReadOutcome::Failed(error) => return Err(error),
+                ReadOutcome::Retry(failure) => {
+                    self.back_off("cluster status check", &failure).await
+                }
             }
         };
-        let own = self.me.to_string();
-        let first = &found.members[..found.members.len().min(found.size)];
-        if found.members.len() < found.size || first.iter().any(|node| node.name() == own) {
-            Ok(found)
+
+        let local_key_name = self.local_id.to_string();
+        let has_vacancy = registrations.members.len() < registrations.size;
+        let mut admitted_members = registrations.members.iter().take(registrations.size);
+        if has_vacancy || admitted_members.any(|node| node.name() == local_key_name) {
+            Ok(registrations)
         } else {
             Err(DiscoveryError::FullCluster)
         }
     }
 
-    async fn poll(&mut self) -> PollResult {
-        let size = clean(&format!("{}/_config/size", self.directory));
-        let size = match self.keys(get(&size), self.timeouts.discovery).await {
-            Ok((node, _)) => node.value.parse::<usize>().ok(),
-            Err(Failure::Json) => return PollResult::Failed(DiscoveryError::BadEndpoint),
-            Err(failure @ Failure::Unreachable(_)) => return PollResult::Retry(failure),
-            Err(failure) => return PollResult::Failed(failure.into()),
-        };
+    async fn read_registrations(&mut self) -> ReadOutcome {
+        let size_key = clean(&format!("{}/_config/size", self.directory));
+        let size =
+            match self.send_keys_request(get_request(&size_key), self.timeouts.discovery).await {
+                Ok((node, _)) => node.value.parse::<usize>().ok(),
+                Err(Failure::Json) => return ReadOutcome::Failed(DiscoveryError::BadEndpoint),
+                Err(failure @ Failure::Unreachable(_)) => return ReadOutcome::Retry(failure),
+                Err(failure) => return ReadOutcome::Failed(failure.into()),
+            };
         let Some(size) = size.filter(|size| (1..=DISCOVERY_MEMBERS_MAX).contains(size)) else {
-            return PollResult::Failed(DiscoveryError::BadSize);
+            return ReadOutcome::Failed(DiscoveryError::BadSize);
         };
-        match self.keys(get(&self.directory), self.timeouts.discovery).await {
+
+        match self.send_keys_request(get_request(&self.directory), self.timeouts.discovery).await {
             Ok((node, index)) => {
-                let others = node.nodes.into_iter().filter(|node| node.name() != "_config");
-                let mut members: Vec<Node> = others.collect();
+                let mut members = node.nodes;
+                members.retain(|node| node.name() != "_config");
                 members.sort_by_key(|node| node.created_index);
-                PollResult::Read(Registrations { members, size, index })
+                ReadOutcome::Success(Registrations { members, size, index })
             }
-            Err(failure @ Failure::Unreachable(_)) => PollResult::Retry(failure),
-            Err(failure) => PollResult::Failed(failure.into()),
+            Err(failure @ Failure::Unreachable(_)) => ReadOutcome::Retry(failure),
+            Err(failure) => ReadOutcome::Failed(failure.into()),
         }
     }
 
-    /// Waits until the expected number of members has registered.
-    async fn wait(
+    /// Waits until enough members have registered. Returns them and the cluster size.
+    async fn wait_for_peers(
         &mut self,
-        mut found: Registrations,
-    ) -> Result<(Vec<Node>, usize), DiscoveryError> {
+        mut registrations: Registrations,
+    ) -> Result<(Vec<KeyNode>, usize), DiscoveryError> {
         loop {
-            found.members.truncate(found.size);
-            let mut at = found.index + 1;
-            for node in &found.members {
+            registrations.members.truncate(registrations.size);
+            let mut wait_index = registrations.index + 1;
+            for node in &registrations.members {
                 info!(
                     "discovery-url" = self.url,
                     peer = node.name(),
                     "found peer from discovery server"
                 );
             }
+
             let failure = loop {
-                if found.members.len() >= found.size {
+                if registrations.members.len() >= registrations.size {
                     info!(
                         "discovery-url" = self.url,
-                        "found-peers" = found.members.len(),
+                        "found-peers" = registrations.members.len(),
                         "found all needed peers from discovery server"
                     );
-                    return Ok((found.members, found.size));
+                    return Ok((registrations.members, registrations.size));
                 }
+
                 info!(
                     "discovery-url" = self.url,
-                    "found-peers" = found.members.len(),
-                    "needed-peers" = found.size - found.members.len(),
+                    "found-peers" = registrations.members.len(),
+                    "needed-peers" = registrations.size - registrations.members.len(),
                     "found peers from discovery server; waiting for more"
                 );
-                match self.next(&self.directory.clone(), at, true).await {
+                match self.wait_for_change(&self.directory.clone(), wait_index, true).await {
                     Ok(node) => {
                         info!(
                             "discovery-url" = self.url,
                             peer = node.name(),
                             "found peer from discovery server"
                         );
-                        at = node.modified_index + 1;
-                        found.members.push(node);
+                        wait_index = node.modified_index + 1;
+                        registrations.members.push(node);
                     }
                     Err(failure @ Failure::Unreachable(_)) => break failure,
                     Err(failure) => return Err(failure.into()),
                 }
             };
+
             self.back_off("waiting for other nodes", &failure).await;
-            found = self.check().await?;
+            registrations = self.check_cluster().await?;
         }
     }
 
-    /// Returns the next change at `index` or later. The server may end the request several times
-    /// before.
-    async fn next(&self, key: &str, index: u64, recursive: bool) -> Result<Node, Failure> {
+    /// Waits for the first change of `key` at or after `index`. Repeats the long poll whenever it
+    /// times out or the server closes it.
+    async fn wait_for_change(
+        &self,
+        key: &str,
+        index: u64,
+        recursive: bool,
+    ) -> Result<KeyNode, Failure> {
         let path = format!("{key}?recursive={recursive}&wait=true&waitIndex={index}");
         loop {
-            match self.keys(HttpRequest::get(path.clone()), self.timeouts.poll).await {
+            match self.send_keys_request(HttpRequest::get(path.clone()), self.timeouts.poll).await {
                 Ok((node, _)) => return Ok(node),
                 Err(Failure::Empty | Failure::Timeout) => {}
                 Err(failure) => return Err(failure),
@@ -276,118 +308,138 @@ impl Discovery<'_> {
         }
     }
 
-    /// Sends one request and follows its redirections. Returns the node, and the index of the
-    /// store.
-    async fn keys(&self, ask: HttpRequest, within: Duration) -> Result<(Node, u64), Failure> {
+    /// Sends a request and follows redirects. Returns the node and the store's current index.
+    async fn send_keys_request(
+        &self,
+        mut request: HttpRequest,
+        timeout: Duration,
+    ) -> Result<(KeyNode, u64), Failure> {
         let mut target = self.target.clone();
-        let mut ask = ask;
-        let mut answer = self.request_once(&target, ask.clone(), within).await?;
+        let mut response = self.send_once(&target, request.clone(), timeout).await?;
+
         for _ in 0..REDIRECTS_MAX {
-            let Some(to) = answer.location() else { return read(&answer) };
-            let Some((next, path)) = split(to) else {
-                let why = if to.is_empty() {
+            let Some(location) = response.location() else { return parse_response(&response) };
+            let Some((next_target, path)) = split_url(location) else {
+                let error = if location.is_empty() {
                     Unreachable::NoLocation
                 } else {
-                    Unreachable::InvalidLocation(to.to_owned())
+                    Unreachable::InvalidLocation(location.to_owned())
                 };
-                return Err(Failure::Unreachable(why));
+                return Err(Failure::Unreachable(error));
             };
-            (target, ask.path) = (next, path);
-            answer = self.request_once(&target, ask.clone(), within).await?;
+            target = next_target;
+            request.path = path;
+            response = self.send_once(&target, request.clone(), timeout).await?;
         }
-        if answer.location().is_some() {
+
+        if response.location().is_some() {
             return Err(Failure::Unreachable(Unreachable::TooManyRedirects));
         }
-        read(&answer)
+        parse_response(&response)
     }
 
-    async fn request_once(
+    async fn send_once(
         &self,
         target: &Target,
-        ask: HttpRequest,
-        within: Duration,
+        request: HttpRequest,
+        timeout: Duration,
     ) -> Result<HttpResponse, Failure> {
-        match self.http.request(target, ask, within).await {
-            Ok(answer) if answer.status.is_server_error() => {
+        match self.http.request(target, request, timeout).await {
+            Ok(response) if response.status.is_server_error() => {
                 let url = self.url.to_owned();
-                let status = answer.status;
+                let status = response.status;
                 Err(Failure::Unreachable(Unreachable::ServerError { url, status }))
             }
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(HttpError::Timeout) => Err(Failure::Timeout),
             Err(error) => Err(Failure::Unreachable(Unreachable::Http(error))),
         }
     }
 
-    fn own_key(&self) -> String {
-        clean(&format!("{}/{}", self.directory, self.me))
+    fn local_member_key(&self) -> String {
+        clean(&format!("{}/{}", self.directory, self.local_id))
     }
 
-    async fn back_off(&mut self, step: &str, why: &Failure) {
-        self.failures = self.failures.saturating_add(1);
-        let backoff = self.timeouts.retry_pause(self.failures);
-        warn!("discovery-url" = self.url, error = %why, "failed to get from discovery server");
-        info!(url = self.url, reason = step, backoff = ?backoff, "retry connecting to discovery service");
+    async fn back_off(&mut self, step: &str, error: &Failure) {
+        self.failure_count = self.failure_count.saturating_add(1);
+        let backoff = self.timeouts.retry_pause(self.failure_count);
+        warn!("discovery-url" = self.url, error = %error, "failed to get from discovery server");
+        info!(
+            url = self.url,
+            reason = step,
+            backoff = ?backoff,
+            "retry connecting to discovery service"
+        );
         sleep(backoff).await;
     }
 }
 
-fn get(key: &str) -> HttpRequest {
+fn get_request(key: &str) -> HttpRequest {
     HttpRequest::get(format!("{key}?quorum=false&recursive=false&sorted=false"))
 }
 
-fn read(answer: &HttpResponse) -> Result<(Node, u64), Failure> {
-    if !matches!(answer.status.as_u16(), 200 | 201) {
-        let error = serde_json::from_slice(&answer.body);
+/// Extracts the node and the store's index from a response of the keys API.
+fn parse_response(response: &HttpResponse) -> Result<(KeyNode, u64), Failure> {
+    if !matches!(response.status.as_u16(), 200 | 201) {
+        let error = serde_json::from_slice(&response.body);
         return Err(error.map_or(Failure::Json, Failure::Api));
     }
-    if answer.body.is_empty() {
+    if response.body.is_empty() {
         return Err(Failure::Empty);
     }
-    let success: Success = serde_json::from_slice(&answer.body).map_err(|_| Failure::Json)?;
-    let index = answer.header("X-Etcd-Index").parse().unwrap_or(0);
-    Ok((success.node, index))
+
+    let body: SuccessBody = serde_json::from_slice(&response.body).map_err(|_| Failure::Json)?;
+    let index = response.header("X-Etcd-Index").parse().unwrap_or(0);
+    Ok((body.node, index))
 }
 
-/// Splits a URL into its address and its path with the query.
-fn split(url: &str) -> Option<(Target, String)> {
+/// Splits a URL into the server to connect to and the path, including any query.
+fn split_url(url: &str) -> Option<(Target, String)> {
     let (scheme, rest) = Scheme::split(url).filter(|(scheme, _)| !scheme.is_socket())?;
-    if url.bytes().any(|b| b.is_ascii_control() || b == b' ' || b == b'#' || b >= 0x80) {
+    if url
+        .bytes()
+        .any(|byte| byte.is_ascii_control() || byte == b' ' || byte == b'#' || byte >= 0x80)
+    {
         return None;
     }
-    let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
+
+    let (authority, path) = rest.find('/').map_or((rest, "/"), |offset| rest.split_at(offset));
     if authority.is_empty() || authority.contains(['@', '?']) {
         return None;
     }
     Some((Target::authority(scheme.is_tls(), authority)?, path.to_owned()))
 }
 
-/// Removes doubled slashes, `.`, `..` and a final slash (Go's `path.Clean` of an absolute path).
+/// Normalizes an absolute path like Go's `path.Clean`: resolves `.` and `..`, and removes repeated
+/// and trailing slashes.
+// RENAME clean=clean_path
 pub(crate) fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
+    let mut segments: Vec<&str> = Vec::new();
+    for segment in path.split('/') {
+        match segment {
             "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
+            ".." => {
+                segments.pop();
+            }
+            segment => segments.push(segment),
         }
     }
-    format!("/{}", parts.join("/"))
+    format!("/{}", segments.join("/"))
 }
 
-/// Encodes a value of a form (Go's `url.QueryEscape`).
-fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
+/// Percent-encodes a form value, like Go's `url.QueryEscape`.
+fn query_escape(text: &str) -> String {
+    let mut escaped_text = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                out.push(char::from(byte));
+                escaped_text.push(char::from(byte));
             }
-            b' ' => out.push('+'),
-            _ => out.push_str(&format!("%{byte:02X}")),
+            b' ' => escaped_text.push('+'),
+            _ => escaped_text.push_str(&format!("%{byte:02X}")),
         }
     }
-    out
+    escaped_text
 }
 
 #[cfg(test)]
@@ -395,16 +447,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_a_place_and_a_path() {
-        let of = |url: &str| split(url);
-        let (target, path) = of("http://h:2379/v2/keys/_etcd/registry/t").expect("it is one");
+    fn split_url_returns_target_and_path() {
+        let (target, path) =
+            split_url("http://h:2379/v2/keys/_etcd/registry/t").expect("valid URL");
         assert_eq!(
             (target, path.as_str()),
             (Target::tcp(false, "h", 2379), "/v2/keys/_etcd/registry/t")
         );
-        assert_eq!(of("https://h/x").expect("usual port").0, Target::tcp(true, "h", 443));
-        assert_eq!(of("http://[::1]:1/x").expect("v6").0, Target::tcp(false, "::1", 1));
-        for wrong in [
+        assert_eq!(
+            split_url("https://h/x").expect("port is optional").0,
+            Target::tcp(true, "h", 443)
+        );
+        assert_eq!(
+            split_url("http://[::1]:1/x").expect("valid IPv6 URL").0,
+            Target::tcp(false, "::1", 1)
+        );
+    }
+
+    #[test]
+    fn split_url_rejects_invalid_urls() {
+        for url in [
             "",
             "h/x",
             "ftp://h/x",
@@ -414,14 +476,18 @@ mod tests {
             "http://h/ x",
             "http://h?x",
         ] {
-            assert!(of(wrong).is_none(), "{wrong}");
+            assert!(split_url(url).is_none(), "{url}");
         }
     }
 
     #[test]
-    fn paths_and_values_are_written_as_go_writes_them() {
+    fn clean_path_removes_dot_segments_and_extra_slashes() {
         assert_eq!(clean("//a/./b//../c/"), "/a/c");
         assert_eq!(clean("/../.."), "/");
-        assert_eq!(escaped("m 1=http://h:1,b"), "m+1%3Dhttp%3A%2F%2Fh%3A1%2Cb");
+    }
+
+    #[test]
+    fn query_escape_encodes_spaces_and_reserved_characters() {
+        assert_eq!(query_escape("m 1=http://h:1,b"), "m+1%3Dhttp%3A%2F%2Fh%3A1%2Cb");
     }
 }

@@ -1,5 +1,7 @@
-//! Discovery by another v3 cluster (etcd's `v3discovery`). Members register below
-//! `/_etcd/registry/TOKEN/members/`. The first ones, up to the size of the cluster, form it.
+//! Discovery through another etcd cluster's v3 API (etcd's `v3discovery`).
+//!
+//! Members register under `/_etcd/registry/TOKEN/members/`. The first members to register, up to
+//! the configured size, form the cluster.
 
 use std::collections::BTreeMap;
 
@@ -10,91 +12,106 @@ use mainstay_types::limits::DISCOVERY_MEMBERS_MAX;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
-use crate::discovery_client::{DiscoveryClient, Watch};
+use crate::discovery_client::{DiscoveryClient, WatchStream};
 use crate::discovery_error::{CallError, DiscoveryError};
 use crate::list::MemberList;
 use crate::{Timeouts, discovery_v2};
 
-/// Registers `me` as `own` (`name=url,...`), waits for the other members, and returns the list of
-/// all.
+/// Registers `member_info` (`name=url,...`) under `local_id`, waits for the other members, and
+/// returns the full member list in the same format. Retries forever if the service is unreachable.
 ///
 /// # Errors
-/// The token has no valid size, the cluster is full, or a member's URL is invalid, in etcd's words.
-/// An unreachable service is retried for ever.
+/// Fails with etcd's message if the credentials are rejected, the cluster size is missing or
+/// invalid, the cluster is full, or a member's URL is invalid.
+// RENAME join=join_cluster
 pub(crate) async fn join(
-    settings: &DiscoveryConfig,
-    me: MemberId,
-    own: &str,
-    waits: Timeouts,
+    config: &DiscoveryConfig,
+    local_id: MemberId,
+    member_info: &str,
+    timeouts: Timeouts,
 ) -> Result<String, DiscoveryError> {
-    let mut discovery = Discovery {
-        keys: Keys::of(&settings.token),
-        me,
-        service: DiscoveryClient::open(settings).await?,
-        failures: 0,
-        timeouts: waits,
+    let mut discovery = V3Discovery {
+        keys: RegistryKeys::for_token(&config.token),
+        local_id,
+        client: DiscoveryClient::open(config).await?,
+        failure_count: 0,
+        timeouts,
     };
-    let joined = discovery.join(own).await;
-    match &joined {
+
+    let result = discovery.join(member_info).await;
+    match &result {
         Ok(cluster) => info!(cluster = %cluster, "discovery joined cluster successfully"),
-        Err(why) => error!(error = %why, "discovery failed to join cluster"),
+        Err(error) => error!(error = %error, "discovery failed to join cluster"),
     }
-    joined
+    result
 }
 
-/// Keys at the service.
-struct Keys {
+/// The keys that belong to one discovery token.
+struct RegistryKeys {
+    // RENAME size=size_key
     size: String,
+    // RENAME members=members_prefix
     members: String,
 }
 
-impl Keys {
-    fn of(token: &str) -> Keys {
+impl RegistryKeys {
+    fn for_token(token: &str) -> RegistryKeys {
         let prefix = discovery_v2::clean(&format!("/_etcd/registry/{token}"));
-        Keys { size: format!("{prefix}/_config/size"), members: format!("{prefix}/members") }
+        RegistryKeys {
+            size: format!("{prefix}/_config/size"),
+            members: format!("{prefix}/members"),
+        }
     }
 
-    fn member(&self, id: MemberId) -> String {
+    fn member_key(&self, id: MemberId) -> String {
         format!("{}/{id}", self.members)
     }
 }
 
-struct Discovery<'a> {
-    keys: Keys,
-    me: MemberId,
-    service: DiscoveryClient<'a>,
-    /// Number of failures in a row.
-    failures: u32,
+/// One member's session with a v3 discovery service.
+struct V3Discovery<'a> {
+    keys: RegistryKeys,
+    local_id: MemberId,
+    client: DiscoveryClient<'a>,
+    /// Number of consecutive failures, which determines the backoff.
+    failure_count: u32,
     timeouts: Timeouts,
 }
 
-/// Registered members at one revision.
+/// The members that had registered as of `revision`.
 struct RegistryState {
-    members: Registered,
+    members: RegisteredMembers,
+    /// Expected number of members.
     size: usize,
     revision: i64,
 }
 
-/// Members in the order of their registration.
+/// Members in registration order.
 #[derive(Default)]
-struct Registered {
-    /// Maps the key's creation revision and the key to the value.
+struct RegisteredMembers {
+    /// Maps `(create_revision, key)` to the member's `name=url,...` value.
     by_revision: BTreeMap<(i64, String), String>,
 }
 
-impl Registered {
-    /// Adds a registration, or returns why it is invalid.
-    fn add(&mut self, keys: &Keys, kv: &Entry) -> Result<(), &'static str> {
-        if !kv.key.starts_with(&keys.members) {
+impl RegisteredMembers {
+    /// Adds a registration. If it is invalid, returns the message to log.
+    fn add(
+        &mut self,
+        keys: &RegistryKeys,
+        registration: &Registration,
+    ) -> Result<(), &'static str> {
+        if !registration.key.starts_with(&keys.members) {
             return Err("invalid peer registry key");
         }
-        if !kv.value.contains('=') {
+        if !registration.value.contains('=') {
             return Err("invalid peer info returned from discovery service");
         }
-        if self.by_revision.keys().any(|(_, known)| *known == kv.key) {
+        if self.by_revision.keys().any(|(_, member_key)| *member_key == registration.key) {
             return Err("found duplicate peer from discovery service");
         }
-        self.by_revision.insert((kv.revision, kv.key.clone()), kv.value.clone());
+
+        self.by_revision
+            .insert((registration.revision, registration.key.clone()), registration.value.clone());
         Ok(())
     }
 
@@ -102,15 +119,17 @@ impl Registered {
         self.by_revision.len()
     }
 
-    /// Returns whether `key` is among the first `size` members, or may still become one.
+    /// Returns whether `key` is among the first `size` members, or the cluster is not full yet.
     fn admits(&self, key: &str, size: usize) -> bool {
-        let first = self.by_revision.keys().take(size);
-        self.len() < size || first.into_iter().any(|(_, known)| known == key)
+        let mut admitted_keys = self.by_revision.keys().take(size);
+        self.len() < size || admitted_keys.any(|(_, member_key)| member_key == key)
     }
 
+    /// Formats the first `size` members as `name=url,...`.
+    // RENAME list=to_initial_cluster
     fn list(&self, size: usize) -> Result<String, DiscoveryError> {
-        let first: Vec<&str> = self.by_revision.values().take(size).map(String::as_str).collect();
-        let list = first.join(",");
+        let entries: Vec<&str> = self.by_revision.values().take(size).map(String::as_str).collect();
+        let list = entries.join(",");
         match MemberList::parse(&list) {
             Ok(_) => Ok(list),
             Err(_) => Err(DiscoveryError::InvalidPeerUrl),
@@ -118,193 +137,231 @@ impl Registered {
     }
 }
 
-/// Key and value of the service as text.
-struct Entry {
+/// A member's key-value pair in the registry, decoded as strings.
+struct Registration {
     key: String,
     value: String,
+    // RENAME revision=create_revision
     revision: i64,
 }
 
-impl Discovery<'_> {
-    async fn join(&mut self, own: &str) -> Result<String, DiscoveryError> {
-        self.check().await?;
-        self.register(own).await;
-        let mut found = self.check().await?;
-        while found.members.len() < found.size {
-            self.wait(&mut found).await;
+impl V3Discovery<'_> {
+    async fn join(&mut self, member_info: &str) -> Result<String, DiscoveryError> {
+        self.check_cluster().await?;
+        self.register(member_info).await;
+        let mut registry = self.check_cluster().await?;
+        while registry.members.len() < registry.size {
+            self.wait_for_peers(&mut registry).await;
         }
-        found.members.list(found.size)
+        registry.members.list(registry.size)
     }
 
-    /// Reads the members. Returns an error when the cluster is full without this one.
-    async fn check(&mut self) -> Result<RegistryState, DiscoveryError> {
-        let found = loop {
-            match self.try_read().await {
-                Ok(found) => break found?,
+    /// Reads the registry, with retries. Fails if the cluster is full without this member.
+    async fn check_cluster(&mut self) -> Result<RegistryState, DiscoveryError> {
+        let registry = loop {
+            match self.try_read_registry().await {
+                Ok(result) => break result?,
                 Err(()) => self.back_off("cluster status check").await,
             }
         };
-        self.failures = 0;
-        if found.members.admits(&self.keys.member(self.me), found.size) {
-            Ok(found)
+
+        self.failure_count = 0;
+        if registry.members.admits(&self.keys.member_key(self.local_id), registry.size) {
+            Ok(registry)
         } else {
             Err(DiscoveryError::FullCluster)
         }
     }
 
-    /// Reads the members once. The outer error means that a retry may succeed.
-    async fn try_read(&mut self) -> Result<Result<RegistryState, DiscoveryError>, ()> {
-        let size = match self.range(&self.keys.size.clone(), "").await {
-            Ok(answer) => answer,
+    /// Reads the registry once. The outer error is retryable; the inner error is fatal.
+    async fn try_read_registry(&mut self) -> Result<Result<RegistryState, DiscoveryError>, ()> {
+        let size_response = match self.range(&self.keys.size.clone(), "").await {
+            Ok(response) => response,
             Err(error) => {
                 let key = &self.keys.size;
-                warn!("clusterSizeKey" = %key, error = %error, "failed to get cluster size from discovery service");
+                warn!(
+                    "clusterSizeKey" = %key,
+                    error = %error,
+                    "failed to get cluster size from discovery service"
+                );
                 return Err(());
             }
         };
-        let Some(kv) = size.kvs.first() else { return Ok(Err(DiscoveryError::SizeNotFound)) };
-        let Some(size) = read_size(&kv.value) else {
+        let Some(kv) = size_response.kvs.first() else {
+            return Ok(Err(DiscoveryError::SizeNotFound));
+        };
+        let Some(size) = parse_cluster_size(&kv.value) else {
             return Ok(Err(DiscoveryError::BadSize));
         };
-        let from = self.keys.members.clone();
-        let to = prefix_end(&self.keys.members);
-        let answer = match self.range(&from, &to).await {
-            Ok(answer) => answer,
+
+        let prefix = self.keys.members.clone();
+        let range_end = prefix_end(&self.keys.members);
+        let response = match self.range(&prefix, &range_end).await {
+            Ok(response) => response,
             Err(error) => {
-                warn!("membersKeyPrefix" = %from, error = %error, "failed to get cluster members from discovery service");
+                warn!(
+                    "membersKeyPrefix" = %prefix,
+                    error = %error,
+                    "failed to get cluster members from discovery service"
+                );
                 return Err(());
             }
         };
-        let mut members = Registered::default();
-        for kv in &answer.kvs {
+
+        let mut members = RegisteredMembers::default();
+        for kv in &response.kvs {
             self.add_member(&mut members, kv);
         }
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let revision = response.header.map_or(0, |header| header.revision);
         Ok(Ok(RegistryState { members, size, revision }))
     }
 
-    async fn register(&mut self, own: &str) {
-        let key = self.keys.member(self.me);
+    async fn register(&mut self, member_info: &str) {
+        let key = self.keys.member_key(self.local_id);
         loop {
-            let ask = pb::PutRequest {
+            let request = pb::PutRequest {
                 key: key.clone().into(),
-                value: own.to_owned().into(),
+                value: member_info.to_owned().into(),
                 ..pb::PutRequest::default()
             };
-            let Err(error) = self.service.put(ask).await else { break };
-            warn!("memberKey" = %key, error = %error, "failed to register members itself to the discovery service");
+            let Err(error) = self.client.put(request).await else { break };
+            warn!(
+                "memberKey" = %key,
+                error = %error,
+                "failed to register members itself to the discovery service"
+            );
             self.back_off("register member itself").await;
         }
-        self.failures = 0;
-        info!("memberKey" = %key, "memberInfo" = %own, "register member itself successfully");
+
+        self.failure_count = 0;
+        info!(
+            "memberKey" = %key,
+            "memberInfo" = %member_info,
+            "register member itself successfully"
+        );
     }
 
-    /// Adds new registrations to `found` until there are enough, or until the watch ends. The next
-    /// call resumes at the last revision.
-    async fn wait(&mut self, found: &mut RegistryState) {
+    /// Adds new registrations to `registry` until the cluster is complete or the watch fails. The
+    /// next call resumes after `registry.revision`.
+    async fn wait_for_peers(&mut self, registry: &mut RegistryState) {
         info!(
-            "clusterSize" = found.size,
-            "found-peers" = found.members.len(),
+            "clusterSize" = registry.size,
+            "found-peers" = registry.members.len(),
             "waiting for peers from discovery service"
         );
-        let ask = pb::WatchCreateRequest {
+
+        let request = pb::WatchCreateRequest {
             key: self.keys.members.clone().into(),
             range_end: prefix_end(&self.keys.members).into(),
-            start_revision: found.revision + 1,
+            start_revision: registry.revision + 1,
             ..pb::WatchCreateRequest::default()
         };
-        let why = match self.service.watch(ask).await {
-            Ok(watch) => match self.read_watch(watch, found).await {
+        let error = match self.client.watch(request).await {
+            Ok(watch) => match self.receive_registrations(watch, registry).await {
                 Ok(()) => {
                     info!(
-                        "clusterSize" = found.size,
-                        "found-peers" = found.members.len(),
+                        "clusterSize" = registry.size,
+                        "found-peers" = registry.members.len(),
                         "found all needed peers from discovery service"
                     );
                     return;
                 }
-                Err(why) => why,
+                Err(error) => error,
             },
-            Err(why) => why,
+            Err(error) => error,
         };
-        warn!(error = %why, "error while waiting for peers");
-        self.service.next_endpoint();
+
+        warn!(error = %error, "error while waiting for peers");
+        self.client.next_endpoint();
         self.back_off("waiting for other members").await;
     }
 
-    async fn read_watch(
+    async fn receive_registrations(
         &mut self,
-        mut watch: Watch,
-        found: &mut RegistryState,
+        mut watch: WatchStream,
+        registry: &mut RegistryState,
     ) -> Result<(), CallError> {
-        while found.members.len() < found.size {
-            let answer = watch.responses.message().await?;
-            let answer = answer.ok_or(CallError::WatchEnded)?;
-            self.failures = 0;
-            for kv in answer.events.iter().filter_map(|event| event.kv.as_ref()) {
-                self.add_member(&mut found.members, kv);
+        while registry.members.len() < registry.size {
+            let response = watch.responses.message().await?.ok_or(CallError::WatchEnded)?;
+            self.failure_count = 0;
+
+            for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
+                self.add_member(&mut registry.members, kv);
             }
-            let revision = answer.header.map_or(0, |header| header.revision);
-            if !answer.created {
-                found.revision = found.revision.max(revision);
+            let revision = response.header.map_or(0, |header| header.revision);
+            // The creation response precedes the replay of older events, so its revision is not
+            // a safe point to resume from.
+            if !response.created {
+                registry.revision = registry.revision.max(revision);
             }
-            if answer.canceled {
-                // Compacted registrations are no longer in the watch, so read the keys again.
-                if answer.compact_revision > 0 {
-                    found.revision = answer.compact_revision - 1;
-                    if let Ok(Ok(again)) = self.try_read().await {
-                        (found.members, found.revision) = (again.members, again.revision);
+
+            if response.canceled {
+                // A watch cannot deliver compacted registrations, so read the keys again.
+                if response.compact_revision > 0 {
+                    registry.revision = response.compact_revision - 1;
+                    if let Ok(Ok(latest_state)) = self.try_read_registry().await {
+                        registry.members = latest_state.members;
+                        registry.revision = latest_state.revision;
                     }
                 }
-                return Err(CallError::WatchCanceled { reason: answer.cancel_reason });
+                return Err(CallError::WatchCanceled { reason: response.cancel_reason });
             }
         }
         Ok(())
     }
 
-    fn add_member(&self, members: &mut Registered, kv: &mainstay_proto::mvccpb::KeyValue) {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let entry =
-            Entry { key: text(&kv.key), value: text(&kv.value), revision: kv.create_revision };
-        let key = &entry.key;
-        let value = &entry.value;
-        match members.add(&self.keys, &entry) {
+    fn add_member(&self, members: &mut RegisteredMembers, kv: &mainstay_proto::mvccpb::KeyValue) {
+        let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        let registration = Registration {
+            key: decode(&kv.key),
+            value: decode(&kv.value),
+            revision: kv.create_revision,
+        };
+
+        let key = &registration.key;
+        let value = &registration.value;
+        match members.add(&self.keys, &registration) {
             Ok(()) => {
-                info!("memberKey" = %key, "memberInfo" = %value, "found peer from discovery service");
+                info!(
+                    "memberKey" = %key,
+                    "memberInfo" = %value,
+                    "found peer from discovery service"
+                );
             }
-            Err(why) => warn!("memberKey" = %key, "memberInfo" = %value, "{why}"),
+            Err(reason) => warn!("memberKey" = %key, "memberInfo" = %value, "{reason}"),
         }
     }
 
+    // RENAME range=read_range
     async fn range(&mut self, key: &str, end: &str) -> Result<pb::RangeResponse, CallError> {
-        let ask = pb::RangeRequest {
+        let request = pb::RangeRequest {
             key: key.to_owned().into(),
             range_end: end.to_owned().into(),
             ..pb::RangeRequest::default()
         };
-        self.service.range(ask).await
+        self.client.range(request).await
     }
 
     async fn back_off(&mut self, step: &str) {
-        self.failures = self.failures.saturating_add(1);
-        let backoff = self.timeouts.retry_pause(self.failures);
+        self.failure_count = self.failure_count.saturating_add(1);
+        let backoff = self.timeouts.retry_pause(self.failure_count);
         warn!(reason = step, backoff = ?backoff, "retry connecting to discovery service");
         sleep(backoff).await;
     }
 }
 
-/// Parses a size like Go's `ParseInt`. The size must be above zero and no larger than a cluster can
-/// be.
-fn read_size(value: &[u8]) -> Option<usize> {
+/// Parses the cluster size like Go's `ParseInt`. It must be in `1..=DISCOVERY_MEMBERS_MAX`.
+fn parse_cluster_size(value: &[u8]) -> Option<usize> {
     let size = str::from_utf8(value).ok()?.parse().ok()?;
     (1..=DISCOVERY_MEMBERS_MAX).contains(&size).then_some(size)
 }
 
 /// Returns the range end for all keys with this prefix, which must end with an ASCII letter.
 fn prefix_end(prefix: &str) -> String {
-    let (last, rest) = prefix.as_bytes().split_last().expect("a prefix of ours is not empty");
-    let mut end = String::from_utf8_lossy(rest).into_owned();
-    end.push(char::from(last + 1));
+    let (last_byte, leading_bytes) =
+        prefix.as_bytes().split_last().expect("registry prefixes are not empty");
+    let mut end = String::from_utf8_lossy(leading_bytes).into_owned();
+    end.push(char::from(last_byte + 1));
     end
 }
 
@@ -312,39 +369,49 @@ fn prefix_end(prefix: &str) -> String {
 mod tests {
     use super::*;
 
-    fn entry(key: &str, value: &str, revision: i64) -> Entry {
-        Entry { key: key.to_owned(), value: value.to_owned(), revision }
+    fn registration(key: &str, value: &str, revision: i64) -> Registration {
+        Registration { key: key.to_owned(), value: value.to_owned(), revision }
     }
 
     #[test]
-    fn the_first_so_many_by_their_registration_are_the_cluster() {
-        let keys = Keys::of("t/");
+    fn earliest_valid_registrations_form_cluster() {
+        let keys = RegistryKeys::for_token("t/");
         assert_eq!(keys.size, "/_etcd/registry/t/_config/size");
         assert_eq!(prefix_end(&keys.members), "/_etcd/registry/t/membert");
-        let mut members = Registered::default();
+
+        let mut members = RegisteredMembers::default();
         for (id, revision) in [("a", 9), ("b", 4), ("c", 7)] {
             let key = format!("{}/{id}", keys.members);
             let value = format!("{id}=http://{id}:1");
-            assert_eq!(members.add(&keys, &entry(&key, &value, revision)), Ok(()));
+            assert_eq!(members.add(&keys, &registration(&key, &value, revision)), Ok(()));
         }
-        let again = entry(&format!("{}/a", keys.members), "a=http://a:2", 10);
-        let double = Err("found duplicate peer from discovery service");
-        assert_eq!(members.add(&keys, &again), double);
-        let odd = Err("invalid peer info returned from discovery service");
-        assert_eq!(members.add(&keys, &entry(&keys.member(MemberId(1)), "x", 1)), odd);
-        let elsewhere = Err("invalid peer registry key");
-        assert_eq!(members.add(&keys, &entry("/else", "a=b", 1)), elsewhere);
-        assert_eq!(members.list(2).expect("a list"), "b=http://b:1,c=http://c:1");
-        let key = |id: &str| format!("{}/{id}", keys.members);
-        assert!(members.admits(&key("c"), 2) && !members.admits(&key("a"), 2));
-        assert!(members.admits(&key("new"), 4) && !members.admits(&key("new"), 3));
-        let wrong = entry(&key("d"), "d=nowhere", 1);
-        assert_eq!(members.add(&keys, &wrong), Ok(()));
+
+        // Duplicate and malformed registrations are rejected.
+        let duplicate = registration(&format!("{}/a", keys.members), "a=http://a:2", 10);
+        let duplicate_error = Err("found duplicate peer from discovery service");
+        assert_eq!(members.add(&keys, &duplicate), duplicate_error);
+        let value_error = Err("invalid peer info returned from discovery service");
+        assert_eq!(
+            members.add(&keys, &registration(&keys.member_key(MemberId(1)), "x", 1)),
+            value_error
+        );
+        let key_error = Err("invalid peer registry key");
+        assert_eq!(members.add(&keys, &registration("/else", "a=b", 1)), key_error);
+
+        // The create revision decides which members are admitted.
+        assert_eq!(members.list(2).expect("valid member list"), "b=http://b:1,c=http://c:1");
+        let member_key = |id: &str| format!("{}/{id}", keys.members);
+        assert!(members.admits(&member_key("c"), 2) && !members.admits(&member_key("a"), 2));
+        assert!(members.admits(&member_key("new"), 4) && !members.admits(&member_key("new"), 3));
+
+        // URLs are only validated when the list is built.
+        let invalid_registration = registration(&member_key("d"), "d=nowhere", 1);
+        assert_eq!(members.add(&keys, &invalid_registration), Ok(()));
         assert!(matches!(members.list(2), Err(DiscoveryError::InvalidPeerUrl)));
     }
 
     #[test]
-    fn sizes_are_whole_numbers_above_zero() {
+    fn parse_cluster_size_accepts_only_positive_integers_within_limit() {
         for (text, size) in [
             ("3", Some(3)),
             ("+3", Some(3)),
@@ -354,7 +421,7 @@ mod tests {
             ("", None),
             ("99999999", None),
         ] {
-            assert_eq!(read_size(text.as_bytes()), size, "{text}");
+            assert_eq!(parse_cluster_size(text.as_bytes()), size, "{text}");
         }
     }
 }

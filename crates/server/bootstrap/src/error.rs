@@ -1,31 +1,31 @@
-//! Errors of a member that cannot start in a cluster.
+//! The error type of [`bootstrap`](crate::bootstrap).
 
-/// Reason why there is no [`Bootstrap`](mainstay_member_runtime::Bootstrap), in etcd's words.
+/// Failure to create or join a cluster. Messages match etcd's where it has an equivalent.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The flags or the DNS records give no list of initial members.
+    /// No initial member list can be built from the flags or the DNS records.
     #[error("error setting up initial cluster: {0}")]
     Setup(String),
-    /// The listed members do not match this one, each other, or the running cluster.
+    /// The member list is inconsistent, or conflicts with this member or the running cluster.
     #[error("{0}")]
     Refused(String),
-    /// The discovery service returned no cluster.
+    /// The discovery service did not provide a member list.
     #[error("failed to join discovery cluster ({0})")]
     Discovery(String),
-    /// A certificate or a key for calls to other members cannot be used.
+    /// A certificate or key for peer connections cannot be loaded.
     #[error("{0}")]
     Tls(String),
-    /// The system refused to start a runtime.
+    /// The Tokio runtime cannot be started.
     #[error("starting a runtime: {0}")]
     Runtime(#[from] std::io::Error),
 }
 
 impl Error {
-    pub(crate) fn setup(why: impl std::error::Error) -> Error {
-        Error::Setup(why.to_string())
+    pub(crate) fn setup(cause: impl std::error::Error) -> Error {
+        Error::Setup(cause.to_string())
     }
 
-    pub(crate) fn refused(why: impl std::error::Error) -> Error {
-        Error::Refused(why.to_string())
+    pub(crate) fn refused(cause: impl std::error::Error) -> Error {
+        Error::Refused(cause.to_string())
     }
 }

@@ -1,4 +1,4 @@
-//! Fakes for tests: a resolver, and members that reply over HTTP.
+//! Test doubles: a DNS resolver and an HTTP server with canned responses.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -12,34 +12,39 @@ use mainstay_config::{Config, Input, Loaded, load};
 use crate::Timeouts;
 use crate::resolver::{ResolveError, Resolver, SrvRecord};
 
-/// Timeout of a wait that only a hang lets expire.
+/// A timeout that expires only if the test hangs.
+// RENAME LONG=HANG_TIMEOUT
 pub(crate) const LONG: Duration = Duration::from_secs(240);
 
-/// Returns the configuration of a command line.
+/// Loads a configuration from `args`. Panics if it is invalid.
+// RENAME config=load_config
 pub(crate) fn config(args: &[&str]) -> Config {
-    // The timeouts of connections and requests grow with the election timeout.
-    let mut all = vec!["--data-dir=/nowhere".to_owned(), "--election-timeout=50000".to_owned()];
-    all.extend(args.iter().map(|&arg| arg.to_owned()));
-    let loaded = load(&Input {
-        args: &all,
+    // Use the maximum election timeout, because dial and request timeouts are derived from it.
+    let mut all_args =
+        vec!["--data-dir=/nowhere".to_owned(), "--election-timeout=50000".to_owned()];
+    all_args.extend(args.iter().map(|&arg| arg.to_owned()));
+
+    let outcome = load(&Input {
+        args: &all_args,
         env: &[],
         read_file: &|path| Err(std::io::Error::other(path.to_owned())),
         default_host: &|| None,
     });
-    match loaded {
+    match outcome {
         Loaded::Run { config, .. } => *config,
         other => panic!("{args:?}: {other:?}"),
     }
 }
 
-/// Returns short timeouts for every wait that a test lets expire.
+/// Returns timeouts that are short where tests expect them to expire, and long elsewhere.
+// RENAME short_timeouts=test_timeouts
 pub(crate) fn short_timeouts() -> Timeouts {
-    let short = Duration::from_millis(300);
+    let short_timeout = Duration::from_millis(300);
     Timeouts {
-        resolve: short,
+        resolve: short_timeout,
         resolve_pause: Duration::from_millis(5),
         members: LONG,
-        previous_run: short,
+        previous_run: short_timeout,
         backoff: Duration::from_millis(1),
         discovery: LONG,
         discovery_dial: LONG,
@@ -47,26 +52,30 @@ pub(crate) fn short_timeouts() -> Timeouts {
     }
 }
 
-/// Resolver with fixed hosts and services.
+/// Resolver with a fixed set of addresses and SRV records.
 #[derive(Default)]
 pub(crate) struct FakeResolver {
     hosts: BTreeMap<&'static str, IpAddr>,
     services: BTreeMap<(String, String), Vec<SrvRecord>>,
-    /// Number of queries for which the hosts are still unknown.
+    /// Number of host lookups that will fail before hosts start to resolve.
+    // RENAME late=remaining_failures
     pub(crate) late: Cell<u32>,
 }
 
 impl FakeResolver {
+    // RENAME host=with_host
     pub(crate) fn host(mut self, name: &'static str, address: &str) -> FakeResolver {
-        self.hosts.insert(name, address.parse().expect("an address"));
+        self.hosts.insert(name, address.parse().expect("valid IP address"));
         self
     }
 
-    pub(crate) fn late(self, times: u32) -> FakeResolver {
-        self.late.set(times);
+    // RENAME late=with_initial_failures
+    pub(crate) fn late(self, count: u32) -> FakeResolver {
+        self.late.set(count);
         self
     }
 
+    // RENAME service=with_srv_records
     pub(crate) fn service(mut self, service: &str, targets: &[(&str, u16)]) -> FakeResolver {
         let records = targets.iter().map(|&(target, port)| SrvRecord {
             priority: 0,
@@ -80,33 +89,51 @@ impl FakeResolver {
     }
 }
 
-fn no_such_host(name: &str) -> ResolveError {
+fn no_such_host_error(name: &str) -> ResolveError {
     std::io::Error::other(format!("lookup {name}: no such host")).into()
 }
 
 impl Resolver for FakeResolver {
     async fn addresses(&self, host: &str, _port: u16) -> Result<Vec<IpAddr>, ResolveError> {
-        let unknown = || no_such_host(host);
+        let make_error = || no_such_host_error(host);
         if self.late.get() > 0 {
             self.late.set(self.late.get() - 1);
-            return Err(unknown());
+            return Err(make_error());
         }
-        let found = self.hosts.get(host.trim_end_matches('.'));
-        found.map(|address| vec![*address]).ok_or_else(unknown)
+
+        let address = self.hosts.get(host.trim_end_matches('.'));
+        address.map(|address| vec![*address]).ok_or_else(make_error)
     }
 
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError> {
-        let found = self.services.get(&(service.to_owned(), domain.to_owned()));
-        found.cloned().ok_or_else(|| no_such_host(&format!("_{service}._tcp.{domain}")))
+        let records = self.services.get(&(service.to_owned(), domain.to_owned()));
+        records.cloned().ok_or_else(|| no_such_host_error(&format!("_{service}._tcp.{domain}")))
     }
 }
 
-/// Reply of a fake to a request line: status, headers, body.
-pub(crate) type Reply = (u16, Vec<(&'static str, String)>, String);
+/// A canned HTTP response.
+#[derive(Clone)]
+pub(crate) struct FakeResponse {
+    status: u16,
+    headers: Vec<(&'static str, String)>,
+    body: String,
+}
 
-type Routes = Arc<Mutex<BTreeMap<String, Vec<Reply>>>>;
+impl FakeResponse {
+    pub(crate) fn new(status: u16, body: &str) -> FakeResponse {
+        FakeResponse { status, headers: Vec::new(), body: body.to_owned() }
+    }
 
-/// Server with prepared replies on a port of its own, which runs until the test process ends.
+    pub(crate) fn with_header(mut self, name: &'static str, value: &str) -> FakeResponse {
+        self.headers.push((name, value.to_owned()));
+        self
+    }
+}
+
+/// Queued responses, keyed by `METHOD path`.
+type Routes = Arc<Mutex<BTreeMap<String, Vec<FakeResponse>>>>;
+
+/// HTTP server with canned responses. Listens on a free port until the test process exits.
 pub(crate) struct FakePeer {
     address: SocketAddr,
     routes: Routes,
@@ -116,23 +143,25 @@ pub(crate) struct FakePeer {
 impl FakePeer {
     pub(crate) fn start() -> FakePeer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("listener is bound");
         let routes = Routes::default();
-        let asked = Arc::<Mutex<Vec<String>>>::default();
-        let theirs = Arc::clone(&routes);
-        let log = Arc::clone(&asked);
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+
+        let server_routes = Arc::clone(&routes);
+        let request_log = Arc::clone(&requests);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                serve(stream, &theirs, &log);
+                serve_connection(stream, &server_routes, &request_log);
             }
         });
-        FakePeer { address, routes, requests: asked }
+        FakePeer { address, routes, requests }
     }
 
-    /// Adds a reply to `METHOD path`. The last one is repeated.
-    pub(crate) fn on(&self, request: &str, reply: Reply) -> &FakePeer {
+    /// Queues a response to `request` (`METHOD path`). The last one queued repeats forever.
+    // RENAME on=queue_response
+    pub(crate) fn on(&self, request: &str, response: FakeResponse) -> &FakePeer {
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
-        routes.entry(request.to_owned()).or_default().push(reply);
+        routes.entry(request.to_owned()).or_default().push(response);
         self
     }
 
@@ -140,30 +169,32 @@ impl FakePeer {
         format!("http://{}", self.address)
     }
 
-    /// Returns the request lines and bodies so far.
+    /// Returns the request line and body of every request received so far.
     pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the reply to `GET /members`.
-    pub(crate) fn set_members(&self, cluster: &str, members: &str) -> &FakePeer {
-        let header = vec![("X-Etcd-Cluster-ID", cluster.to_owned())];
-        self.on("GET /members", (200, header, members.to_owned()))
+    /// Queues a response to `GET /members`.
+    // RENAME set_members=queue_member_list
+    pub(crate) fn set_members(&self, cluster_id: &str, members_json: &str) -> &FakePeer {
+        self.on("GET /members", ok(members_json).with_header("X-Etcd-Cluster-ID", cluster_id))
     }
 }
 
-/// Returns a reply with status 200 and this body.
-pub(crate) fn ok(body: &str) -> Reply {
-    (200, vec![], body.to_owned())
+/// Returns a `200 OK` response with `body`.
+// RENAME ok=ok_response
+pub(crate) fn ok(body: &str) -> FakeResponse {
+    FakeResponse::new(200, body)
 }
 
-fn serve(stream: TcpStream, routes: &Routes, log: &Mutex<Vec<String>>) {
+fn serve_connection(stream: TcpStream, routes: &Routes, request_log: &Mutex<Vec<String>>) {
     let mut reader = BufReader::new(&stream);
-    let mut line = String::new();
-    if reader.read_line(&mut line).is_err() {
+    let mut request_line = String::new();
+    if reader.read_line(&mut request_line).is_err() {
         return;
     }
-    let mut length = 0;
+
+    let mut content_length = 0;
     loop {
         let mut header = String::new();
         if reader.read_line(&mut header).is_err() || header.trim().is_empty() {
@@ -172,30 +203,34 @@ fn serve(stream: TcpStream, routes: &Routes, log: &Mutex<Vec<String>>) {
         if let Some((name, value)) = header.split_once(':')
             && name.eq_ignore_ascii_case("content-length")
         {
-            length = value.trim().parse().unwrap_or(0);
+            content_length = value.trim().parse().unwrap_or(0);
         }
     }
-    let mut body = vec![0; length];
+
+    let mut body = vec![0; content_length];
     if reader.read_exact(&mut body).is_err() {
         return;
     }
-    let asked = line.trim_end().trim_end_matches(" HTTP/1.1").to_owned();
+
+    let route = request_line.trim_end().trim_end_matches(" HTTP/1.1").to_owned();
     let body = String::from_utf8_lossy(&body).into_owned();
-    let shown = if body.is_empty() { asked.clone() } else { format!("{asked} {body}") };
-    log.lock().unwrap_or_else(PoisonError::into_inner).push(shown);
-    let reply = {
+    let log_entry = if body.is_empty() { route.clone() } else { format!("{route} {body}") };
+    request_log.lock().unwrap_or_else(PoisonError::into_inner).push(log_entry);
+
+    let response = {
         let mut routes = routes.lock().unwrap_or_else(PoisonError::into_inner);
-        match routes.get_mut(&asked) {
-            Some(replies) if replies.len() > 1 => Some(replies.remove(0)),
-            Some(replies) => replies.first().cloned(),
+        match routes.get_mut(&route) {
+            Some(responses) if responses.len() > 1 => Some(responses.remove(0)),
+            Some(responses) => responses.first().cloned(),
             None => None,
         }
     };
-    let (status, headers, body) =
-        reply.unwrap_or_else(|| (404, vec![], "404 page not found\n".to_owned()));
-    let mut text = format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n", body.len());
+    let FakeResponse { status, headers, body } =
+        response.unwrap_or_else(|| FakeResponse::new(404, "404 page not found\n"));
+
+    let mut response_head = format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n", body.len());
     for (name, value) in headers {
-        text.push_str(&format!("{name}: {value}\r\n"));
+        response_head.push_str(&format!("{name}: {value}\r\n"));
     }
-    let _ = (&stream).write_all(format!("{text}\r\n{body}").as_bytes());
+    let _ = (&stream).write_all(format!("{response_head}\r\n{body}").as_bytes());
 }

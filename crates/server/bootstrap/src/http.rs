@@ -1,5 +1,5 @@
-//! HTTP/1.1 client with one request for each connection, for other members and for the old
-//! discovery service.
+//! Minimal HTTP/1.1 client for querying peers and the v2 discovery service. Opens a new connection
+//! for every request.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,24 +22,27 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::proxy::Proxy;
 
-/// Address of a request.
+/// The server to which a request is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Target=HttpTarget
 pub(crate) struct Target {
+    // RENAME tls=uses_tls
     tls: bool,
     address: Address,
-    /// Value of the header `Host`.
+    /// Value of the `Host` header.
     authority: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Address {
-    /// Host without brackets.
+    /// Host and port. IPv6 addresses have no brackets.
     Tcp(String, u16),
     Unix(PathBuf),
 }
 
 impl Target {
-    /// Returns the address of a peer URL.
+    /// Converts a peer URL, which may refer to a Unix socket.
+    // RENAME peer=from_peer_url
     pub(crate) fn peer(url: &Url) -> Target {
         match url.socket_path() {
             Some(path) => Target {
@@ -51,28 +54,30 @@ impl Target {
         }
     }
 
-    /// Returns the address of a host, given by name or IP address.
-    pub(crate) fn tcp(tls: bool, host: &str, port: u16) -> Target {
-        let shown = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    /// Creates a TCP target. `host` is a hostname or an IP address without brackets.
+    pub(crate) fn tcp(uses_tls: bool, host: &str, port: u16) -> Target {
+        let url_host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         Target {
-            tls,
+            tls: uses_tls,
             address: Address::Tcp(host.to_owned(), port),
-            authority: format!("{shown}:{port}"),
+            authority: format!("{url_host}:{port}"),
         }
     }
 
-    /// Parses `host`, `host:port` or `[v6]:port` of a URL.
-    pub(crate) fn authority(tls: bool, text: &str) -> Option<Target> {
-        let (host, port) = match text.strip_prefix('[') {
-            Some(v6) => {
-                let (host, port) = v6.split_once(']')?;
+    /// Parses the authority of a URL: `host`, `host:port` or `[ipv6]:port`.
+    // RENAME authority=from_authority
+    pub(crate) fn authority(uses_tls: bool, authority: &str) -> Option<Target> {
+        let (host, port) = match authority.strip_prefix('[') {
+            Some(ipv6_and_port) => {
+                let (host, port) = ipv6_and_port.split_once(']')?;
                 (host, if port.is_empty() { port } else { port.strip_prefix(':')? })
             }
-            None => text.split_once(':').unwrap_or((text, "")),
+            None => authority.split_once(':').unwrap_or((authority, "")),
         };
-        let usual = if tls { 443 } else { 80 };
-        let port = if port.is_empty() { usual } else { port.parse().ok()? };
-        (!host.is_empty()).then(|| Target::tcp(tls, host, port))
+
+        let default_port = if uses_tls { 443 } else { 80 };
+        let port = if port.is_empty() { default_port } else { port.parse().ok()? };
+        (!host.is_empty()).then(|| Target::tcp(uses_tls, host, port))
     }
 
     fn host(&self) -> &str {
@@ -83,24 +88,23 @@ impl Target {
     }
 }
 
-/// One request.
+/// An HTTP request, independent of the server that it is sent to.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpRequest {
     pub(crate) method: Method,
     /// Path and query.
     pub(crate) path: String,
-    /// Encoded form, for a PUT.
+    /// URL-encoded form to send as the body.
     pub(crate) form: Option<String>,
 }
 
 impl HttpRequest {
-    /// Returns a GET of `path`.
     pub(crate) fn get(path: impl Into<String>) -> HttpRequest {
         HttpRequest { method: Method::GET, path: path.into(), form: None }
     }
 }
 
-/// Response with any status.
+/// A fully buffered response. The status may indicate an error.
 #[derive(Debug)]
 pub(crate) struct HttpResponse {
     pub(crate) status: StatusCode,
@@ -109,12 +113,13 @@ pub(crate) struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// Returns a header's text, or an empty text.
+    /// Returns the value of a header, or `""` if it is missing or not ASCII.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// Returns the target of a redirection, if the response is one.
+    /// Returns the `Location` of a redirect (`""` if missing), or `None` for other responses.
+    // RENAME location=redirect_location
     pub(crate) fn location(&self) -> Option<&str> {
         if !self.status.is_redirection() {
             return None;
@@ -123,10 +128,10 @@ impl HttpResponse {
     }
 }
 
-/// Reason why a request failed.
+/// Failure to send a request or to receive its response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpError {
-    /// The connection timed out.
+    /// Connecting to the server timed out.
     #[error("dial tcp {0}: i/o timeout")]
     DialTimeout(String),
     /// The response timed out.
@@ -146,75 +151,88 @@ pub(crate) enum HttpError {
     Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// HTTP client.
+/// HTTP client that supports TLS, proxies and Unix sockets.
 #[derive(Clone)]
+// RENAME Http=HttpClient
 pub(crate) struct Http {
     /// TLS configuration for `https` targets.
     pub(crate) tls: Arc<ClientConfig>,
     /// Name that certificates must contain, instead of the host of the target.
     pub(crate) server_name: Option<String>,
-    /// Timeout for a connection to come up.
+    /// Timeout for establishing a connection, including the TLS handshake.
     pub(crate) dial_timeout: Duration,
-    /// Proxy for targets that are not unix sockets.
+    /// Proxy for TCP targets.
     pub(crate) proxy: Option<Proxy>,
-    /// Whether the environment names the proxy instead.
+    /// Whether to take the proxy from environment variables instead of `proxy`.
     pub(crate) uses_proxy_variables: bool,
 }
 
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 impl Http {
     /// Sends one request on a new connection.
     ///
     /// # Errors
-    /// The whole response has not arrived after `within`.
+    /// Fails on a connection or protocol error, or if the response is not complete within
+    /// `time_limit`.
+    // RENAME request=send_request
     pub(crate) async fn request(
         &self,
         target: &Target,
-        ask: HttpRequest,
-        within: Duration,
+        request: HttpRequest,
+        time_limit: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        timeout(within, self.exchange(target, ask)).await.unwrap_or(Err(HttpError::Timeout))
+        timeout(time_limit, self.round_trip(target, request))
+            .await
+            .unwrap_or(Err(HttpError::Timeout))
     }
 
-    async fn exchange(&self, target: &Target, ask: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let late = |_| HttpError::DialTimeout(target.authority.clone());
+    async fn round_trip(
+        &self,
+        target: &Target,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
+        let to_timeout_error = |_| HttpError::DialTimeout(target.authority.clone());
         let proxy = self.proxy_for(target)?;
         let deadline = deadline_after(self.dial_timeout);
-        let connecting = self.connect(target, proxy.as_ref(), deadline);
-        let stream = timeout_at(deadline, connecting).await.map_err(late)??;
+        let connect_future = self.connect(target, proxy.as_ref(), deadline);
+        let stream = timeout_at(deadline, connect_future).await.map_err(to_timeout_error)??;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let by_proxy = proxy.as_ref().filter(|_| !target.tls);
-        let uri = match by_proxy {
-            Some(_) => format!("http://{}{}", target.authority, ask.path),
-            None => ask.path,
+
+        // Without TLS there is no tunnel: the proxy forwards the request, and needs the full URL.
+        let forwarding_proxy = proxy.as_ref().filter(|_| !target.tls);
+        let uri = match forwarding_proxy {
+            Some(_) => format!("http://{}{}", target.authority, request.path),
+            None => request.path,
         };
-        let mut request =
-            Request::builder().method(ask.method).uri(uri).header(HOST, &target.authority);
-        if let Some(value) = by_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
-            request = request.header(PROXY_AUTHORIZATION, value);
+        let mut builder =
+            Request::builder().method(request.method).uri(uri).header(HOST, &target.authority);
+        if let Some(value) = forwarding_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
+            builder = builder.header(PROXY_AUTHORIZATION, value);
         }
-        if ask.form.is_some() {
-            request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        if request.form.is_some() {
+            builder = builder.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         }
-        let body = Bytes::from(ask.form.unwrap_or_default());
-        let request = request.body(Full::new(body))?;
-        let answer = async {
+        let body = Bytes::from(request.form.unwrap_or_default());
+        let request = builder.body(Full::new(body))?;
+
+        let response_future = async {
             let (parts, body) = sender.send_request(request).await?.into_parts();
-            let limited = Limited::new(body, BOOTSTRAP_RESPONSE_BYTES_MAX);
-            let body = limited.collect().await.map_err(HttpError::Body)?.to_bytes();
+            let limited_body = Limited::new(body, BOOTSTRAP_RESPONSE_BYTES_MAX);
+            let body = limited_body.collect().await.map_err(HttpError::Body)?.to_bytes();
             Ok(HttpResponse { status: parts.status, headers: parts.headers, body })
         };
+
         // The connection makes progress only while it is polled.
         let mut connection = std::pin::pin!(connection);
-        let mut answer = std::pin::pin!(answer);
+        let mut response_future = std::pin::pin!(response_future);
         tokio::select! {
-            answer = &mut answer => answer,
-            ended = &mut connection => {
-                ended?;
-                answer.await
+            response = &mut response_future => response,
+            result = &mut connection => {
+                result?;
+                response_future.await
             }
         }
     }
@@ -232,40 +250,42 @@ impl Http {
         target: &Target,
         proxy: Option<&Proxy>,
         deadline: Instant,
-    ) -> Result<Box<dyn Stream>, HttpError> {
+    ) -> Result<Box<dyn ByteStream>, HttpError> {
         let Some(proxy) = proxy else { return self.open_socket(target, deadline).await };
+
         let mut stream = self.open_socket(&proxy.target, deadline).await?;
         if !target.tls {
             return Ok(stream);
         }
         proxy.tunnel(&mut stream, &target.authority).await?;
-        self.tls_handshake(stream, target).await
+        self.wrap_in_tls_if_needed(stream, target).await
     }
 
     async fn open_socket(
         &self,
         target: &Target,
         deadline: Instant,
-    ) -> Result<Box<dyn Stream>, HttpError> {
+    ) -> Result<Box<dyn ByteStream>, HttpError> {
         match &target.address {
             Address::Tcp(host, port) => {
                 let socket = TcpDialer::default().dial(host, *port, deadline).await?;
-                self.tls_handshake(socket, target).await
+                self.wrap_in_tls_if_needed(socket, target).await
             }
             Address::Unix(path) => {
-                self.tls_handshake(UnixStream::connect(path).await?, target).await
+                self.wrap_in_tls_if_needed(UnixStream::connect(path).await?, target).await
             }
         }
     }
 
-    async fn tls_handshake<S: Stream + 'static>(
+    async fn wrap_in_tls_if_needed<S: ByteStream + 'static>(
         &self,
         socket: S,
         target: &Target,
-    ) -> Result<Box<dyn Stream>, HttpError> {
+    ) -> Result<Box<dyn ByteStream>, HttpError> {
         if !target.tls {
             return Ok(Box::new(socket));
         }
+
         let name = self.server_name.as_deref().unwrap_or(target.host());
         let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::clone(&self.tls));

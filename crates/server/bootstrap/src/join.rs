@@ -16,135 +16,153 @@ use crate::resolver::Resolver;
 use crate::url_compare::{UrlComparer, UrlMismatch};
 use crate::{Error, peers};
 
-/// Reason why the listed members are not those of the running cluster.
+/// A mismatch between the listed members and the members of the running cluster.
 #[derive(Debug, thiserror::Error)]
-enum MatchError {
+enum MemberMatchError {
     #[error("member count is unequal")]
-    Count,
+    CountMismatch,
     #[error("failed to parse string to URL: {0:?}")]
-    Url(String),
+    InvalidUrl(String),
     #[error(
         "PeerURLs: no match found for existing member ({id}, [{}]), last resolver error ({})",
         urls.join(" "),
-        last.as_ref().map_or("no listed member matches this member".to_owned(), ToString::to_string)
+        last_mismatch
+            .as_ref()
+            .map_or("no listed member matches this member".to_owned(), ToString::to_string)
     )]
-    NoMatch { id: MemberId, urls: Vec<String>, last: Option<Box<UrlMismatch>> },
+    NoMatch { id: MemberId, urls: Vec<String>, last_mismatch: Option<Box<UrlMismatch>> },
     #[error("two members of the cluster have the same peer URLs")]
-    SameUrls,
+    DuplicateUrls,
 }
 
-impl<N: Resolver> Bootstrapper<'_, N> {
+impl<R: Resolver> Bootstrapper<'_, R> {
+    /// Validates `list` against the running cluster, and looks up the ID assigned to this member.
+    // RENAME join=join_cluster
     pub(crate) async fn join(&self, list: &MemberList, token: &str) -> Result<Bootstrap, Error> {
-        let refused = |why: String| Err(Error::Refused(why));
+        let refuse = |message: String| Err(Error::Refused(message));
         self.check_has_local(list)?;
         if list.has_duplicate_url() {
-            return refused(format!("initial cluster {list} has duplicate url"));
+            return refuse(format!("initial cluster {list} has duplicate url"));
         }
         if self.discovers() {
-            return refused(
+            return refuse(
                 "discovery URL should not be set when joining existing initial cluster".to_owned(),
             );
         }
-        let local = list.initial_members(token).map_err(Error::refused)?;
-        let urls = self.urls_of_others(&local);
-        let within = self.timeouts.members;
-        let existing = match peers::members(&self.http, &urls, local.len(), within).await {
-            Ok(existing) => existing,
-            Err(e) => return refused(format!("cannot fetch cluster info from peer urls: {e}")),
+
+        let listed_members = list.initial_members(token).map_err(Error::refused)?;
+        let urls = self.urls_of_others(&listed_members);
+        let timeout = self.timeouts.members;
+        let cluster = match peers::members(&self.http, &urls, listed_members.len(), timeout).await {
+            Ok(cluster) => cluster,
+            Err(error) => {
+                return refuse(format!("cannot fetch cluster info from peer urls: {error}"));
+            }
         };
-        let ids = match self.match_members(&local, &existing).await {
+        let ids = match self.match_members(&listed_members, &cluster).await {
             Ok(ids) => ids,
-            Err(e) => {
-                return refused(format!(
-                    "error validating peerURLs {}: {e}",
-                    format_cluster(&existing)
+            Err(error) => {
+                return refuse(format!(
+                    "error validating peerURLs {}: {error}",
+                    format_cluster(&cluster)
                 ));
             }
         };
-        let mine = local.iter().position(|member| member.name == self.config.name);
-        let mine = mine.expect("every name of the list is a founder, and this one is in it");
-        let me = ids[mine];
-        let others = local.iter().zip(&ids).enumerate().filter(|(n, _)| *n != mine);
-        let remotes: Vec<Remote> = others
-            .map(|(_, (member, id))| Remote { id: id.to_string(), urls: urls_of(member) })
+
+        let local_index = listed_members
+            .iter()
+            .position(|member| member.name == self.config.name)
+            .expect("the local member is listed, as checked above");
+        let local_id = ids[local_index];
+        let remotes: Vec<Remote> = listed_members
+            .iter()
+            .zip(&ids)
+            .enumerate()
+            .filter(|(index, _)| *index != local_index)
+            .map(|(_, (member, id))| Remote { id: id.to_string(), urls: listed_peer_urls(member) })
             .collect();
         if !peers::is_compatible(&self.http, &remotes, self.request_timeout()).await {
-            return refused("incompatible with current running cluster".to_owned());
+            return refuse("incompatible with current running cluster".to_owned());
         }
-        let learners = existing.members.iter().filter(|member| member.is_learner).count();
-        if learners as u64 > self.config.max_learners {
-            return refused("membership: too many learner members in cluster".to_owned());
+
+        let learner_count = cluster.members.iter().filter(|member| member.is_learner).count();
+        if learner_count as u64 > self.config.max_learners {
+            return refuse("membership: too many learner members in cluster".to_owned());
         }
-        if existing.members.iter().any(|member| member.id == me && member.is_started()) {
+
+        if cluster.members.iter().any(|member| member.id == local_id && member.is_started()) {
             warn!(
-                "local-member-id" = %me,
+                "local-member-id" = %local_id,
                 "this member has run before and its data directory is gone: its votes are lost. \
                  If its disk is not mounted, stop the member and mount it. Otherwise remove the \
                  member and add it again when the cluster can keep its quorum without it"
             );
         }
-        Ok(Bootstrap::Join { cluster: existing.cluster, me, members: existing.members })
+        Ok(Bootstrap::Join { cluster: cluster.cluster, me: local_id, members: cluster.members })
     }
 
-    /// Matches the listed members with those of the running cluster by their URLs, and returns
-    /// their ids.
+    /// Matches the listed members to the cluster's members by peer URLs. Returns the IDs that the
+    /// cluster assigned, in the order of `listed_members`.
     async fn match_members(
         &self,
-        local: &[Member],
-        existing: &ExistingCluster,
-    ) -> Result<Vec<MemberId>, MatchError> {
-        if local.len() != existing.members.len() {
-            return Err(MatchError::Count);
+        listed_members: &[Member],
+        cluster: &ExistingCluster,
+    ) -> Result<Vec<MemberId>, MemberMatchError> {
+        if listed_members.len() != cluster.members.len() {
+            return Err(MemberMatchError::CountMismatch);
         }
+
         let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
             pause: self.timeouts.resolve_pause,
         };
-        let mut ids: Vec<Option<MemberId>> = vec![None; local.len()];
-        for member in &existing.members {
-            let theirs = parsed(&member.peer_urls)?;
-            let mut last = None;
-            let mut found = false;
-            for (id, ours) in ids.iter_mut().zip(local) {
-                match comparer.check_equal(&theirs, &urls_of(ours)).await {
+        let mut ids: Vec<Option<MemberId>> = vec![None; listed_members.len()];
+        for member in &cluster.members {
+            let peer_urls = parse_urls(&member.peer_urls)?;
+            let mut last_mismatch = None;
+            let mut has_match = false;
+            for (id, listed_member) in ids.iter_mut().zip(listed_members) {
+                match comparer.check_equal(&peer_urls, &listed_peer_urls(listed_member)).await {
                     Ok(()) => {
                         *id = Some(member.id);
-                        found = true;
+                        has_match = true;
                         break;
                     }
-                    Err(why) => last = Some(Box::new(why)),
+                    Err(mismatch) => last_mismatch = Some(Box::new(mismatch)),
                 }
             }
-            if !found {
+            if !has_match {
                 let urls = member.peer_urls.clone();
-                return Err(MatchError::NoMatch { id: member.id, urls, last });
+                return Err(MemberMatchError::NoMatch { id: member.id, urls, last_mismatch });
             }
         }
-        let all: Option<Vec<MemberId>> = ids.into_iter().collect();
-        all.ok_or(MatchError::SameUrls)
+
+        // The counts are equal, so a listed member is unmatched only if another matched twice.
+        let matched_ids: Option<Vec<MemberId>> = ids.into_iter().collect();
+        matched_ids.ok_or(MemberMatchError::DuplicateUrls)
     }
 }
 
-/// Returns the peer URLs of a listed member.
-fn urls_of(member: &Member) -> Vec<Url> {
-    parsed(&member.peer_urls).expect("they were URLs when they were listed")
+fn listed_peer_urls(member: &Member) -> Vec<Url> {
+    parse_urls(&member.peer_urls).expect("listed URLs were validated when the list was parsed")
 }
 
-fn parsed(urls: &[String]) -> Result<Vec<Url>, MatchError> {
-    let one = |url: &String| Url::parse(url).map_err(|_| MatchError::Url(url.clone()));
-    urls.iter().map(one).collect()
+fn parse_urls(urls: &[String]) -> Result<Vec<Url>, MemberMatchError> {
+    urls.iter()
+        .map(|url| Url::parse(url).map_err(|_| MemberMatchError::InvalidUrl(url.clone())))
+        .collect()
 }
 
-/// Formats a cluster as Go does.
-fn format_cluster(existing: &ExistingCluster) -> String {
-    let mut out = format!("{{ClusterID:{} Members:[", existing.cluster);
-    for (n, member) in existing.members.iter().enumerate() {
+/// Formats a cluster the way etcd prints it in error messages.
+fn format_cluster(cluster: &ExistingCluster) -> String {
+    let mut output = format!("{{ClusterID:{} Members:[", cluster.cluster);
+    for (index, member) in cluster.members.iter().enumerate() {
         let _ = write!(
-            out,
+            output,
             "{}&{{ID:{} RaftAttributes:{{PeerURLs:[{}] IsLearner:{}}} Attributes:{{Name:{} \
              ClientURLs:[{}]}}}}",
-            if n == 0 { "" } else { " " },
+            if index == 0 { "" } else { " " },
             member.id,
             member.peer_urls.join(" "),
             member.is_learner,
@@ -152,5 +170,5 @@ fn format_cluster(existing: &ExistingCluster) -> String {
             member.client_urls.join(" ")
         );
     }
-    out + "] RemovedMemberIDs:[]}"
+    output + "] RemovedMemberIDs:[]}"
 }

@@ -1,15 +1,17 @@
-//! Bootstrap of a member without a log: decides whether it creates a cluster or joins one.
+//! Bootstraps a member that has no WAL: decides whether it creates a cluster or joins one.
 //!
-//! [`bootstrap`] reads the flags as etcd does (http.md 4). The member list comes
-//! from one of these sources:
+//! [`bootstrap`] interprets the flags as etcd does (http.md 4), and queries other members where
+//! necessary. The member list comes from one of these sources:
 //!
-//! - a static list
-//! - DNS (`--discovery-srv`)
-//! - a v3 discovery service (`--discovery-token`), or an old one (`--discovery`)
+//! - a static list (`--initial-cluster`)
+//! - DNS SRV records (`--discovery-srv`)
+//! - a v3 discovery service (`--discovery-token`) or a v2 discovery service (`--discovery`)
 //! - a running cluster to join (`--initial-cluster-state=existing`)
 //!
-//! Where necessary, other members are queried. Errors are in etcd's words. Nothing is written to
-//! the disk.
+//! Error messages match etcd's. The crate must not write to disk, and knows nothing about Raft or
+//! storage: the member runtime acts on the result.
+//!
+//! Start reading at `Bootstrapper::run` in `bootstrapper.rs`.
 
 mod bootstrapper;
 mod discovery_client;
@@ -46,51 +48,60 @@ use resolver::SystemResolver;
 
 /// The result of [`bootstrap`].
 #[derive(Debug)]
+// RENAME Bootstrapped=BootstrapOutcome
 pub struct Bootstrapped {
     /// Whether the member creates a cluster or joins one.
     pub bootstrap: Bootstrap,
-    /// Name that the transport must require in the certificates of peers, instead of their hosts.
+    /// Name that peer certificates must be valid for, in place of each peer's hostname.
     pub peer_server_name: Option<String>,
 }
 
-/// Decides how the member of `config` begins. Call this only when its data directory has no log.
+/// Decides whether the member creates a cluster or joins one. Call this only if it has no WAL.
 ///
-/// The call blocks: for seconds while other members are queried, and for up to 30 seconds while a
-/// name does not resolve. While a discovery service is unreachable, or waits for other members, it
-/// blocks without a limit. The member registers at the service, so open listeners and do everything
-/// else that may fail first.
+/// Blocks for seconds while querying other members, and for up to 30 seconds if a hostname does not
+/// resolve. Blocks indefinitely while a discovery service is unreachable or other members have yet
+/// to register. The member's own registration is never undone, so open the listeners and do
+/// everything else that may fail before this call.
 ///
 /// # Errors
-/// The flags, the other members or the service do not allow the start, in etcd's words.
+/// Fails with etcd's message if the member list is invalid, conflicts with what other members
+/// report, or cannot be discovered. Also fails if the peer TLS files cannot be loaded.
 pub fn bootstrap(config: &Config) -> Result<Bootstrapped, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let names = SystemResolver::from_machine();
-    let mut bootstrapper = Bootstrapper::new(config, names, Timeouts::default())?;
-    let outcome = runtime.block_on(bootstrapper.run());
+    let resolver = SystemResolver::from_machine();
+    let mut bootstrapper = Bootstrapper::new(config, resolver, Timeouts::default())?;
+
+    let result = runtime.block_on(bootstrapper.run());
     // Do not wait for a lookup that hangs in the system's resolver.
     runtime.shutdown_background();
-    Ok(Bootstrapped { bootstrap: outcome?, peer_server_name: bootstrapper.http.server_name })
+    Ok(Bootstrapped { bootstrap: result?, peer_server_name: bootstrapper.http.server_name })
 }
 
-/// Timeouts and pauses.
+/// Timeouts and retry delays of the bootstrap. Tests override them.
 #[derive(Clone, Copy, Debug)]
 struct Timeouts {
     /// Timeout for a name to resolve (etcd: 30 s).
     resolve: Duration,
-    /// Pause between two lookups of a name (etcd: 1 s).
+    /// Delay between attempts to resolve a hostname (etcd: 1 s).
+    // RENAME resolve_pause=resolve_retry_delay
     resolve_pause: Duration,
-    /// Timeout for the member list of a cluster to join (etcd: 10 s).
+    /// Timeout for fetching the member list of the cluster to join (etcd: 10 s).
+    // RENAME members=fetch_members
     members: Duration,
-    /// Timeout for the member list that shows whether this member has run before (etcd: 1 s).
+    /// Timeout for checking with peers whether this member has run before (etcd: 1 s).
+    // RENAME previous_run=previous_run_check
     previous_run: Duration,
-    /// Half of the pause after the first failed call of a discovery service (etcd: 1 s).
+    /// Base delay of the exponential backoff between discovery attempts (etcd: 1 s).
+    // RENAME backoff=backoff_base
     backoff: Duration,
-    /// Timeout for a reply of the old discovery service (etcd: 5 s).
+    /// Timeout for a request to the v2 discovery service (etcd: 5 s).
+    // RENAME discovery=discovery_request
     discovery: Duration,
-    /// Timeout for a connection to the old discovery service (etcd: 30 s).
+    /// Timeout for connecting to the v2 discovery service (etcd: 30 s).
     discovery_dial: Duration,
-    /// Timeout of one wait for a change at the old discovery service. Without it, a dead connection
-    /// would block for ever.
+    /// Timeout for one long poll of the v2 discovery service. Without it, a dead connection
+    /// would block forever.
+    // RENAME poll=long_poll
     poll: Duration,
 }
 
@@ -110,9 +121,10 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    /// Returns the pause after this many failures in a row. The pause doubles up to the eighth
-    /// failure, as in etcd.
-    fn retry_pause(&self, failures: u32) -> Duration {
-        self.backoff * (1 << failures.min(8))
+    /// Returns the delay before the next retry. As in etcd, it doubles with each of the first
+    /// eight failures.
+    // RENAME retry_pause=retry_delay
+    fn retry_pause(&self, failure_count: u32) -> Duration {
+        self.backoff * (1 << failure_count.min(8))
     }
 }

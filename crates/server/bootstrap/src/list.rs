@@ -1,4 +1,4 @@
-//! Member list in the form `name=url,name=url`, which flags, DNS and discovery share.
+//! The member list format `name=url,name=url`, used by `--initial-cluster`, DNS and discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,19 +7,20 @@ use mainstay_config::{Url, UrlError};
 use mainstay_membership::{Member, member_id};
 use mainstay_types::MemberId;
 
-/// Reason why a member list is invalid, in etcd's words.
+/// An invalid initial member list. The messages follow etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+// RENAME ListError=InitialClusterError
 pub enum ListError {
     /// A URL is not a valid peer URL.
     #[error(transparent)]
     Url(#[from] UrlError),
-    /// The id of a member is 0, which is reserved.
+    /// A member's ID is 0, which is reserved.
     #[error("cannot use 0 as member id")]
     ZeroId,
-    /// Two members have one id.
+    /// Two members have the same ID.
     #[error("member exists with identical ID {id} ({name})")]
     DuplicateId {
-        /// The id of both.
+        /// The ID that both members have.
         id: MemberId,
         /// The name of the second member.
         name: String,
@@ -28,34 +29,40 @@ pub enum ListError {
 
 /// Members by name, each with its sorted peer URLs (etcd's `URLsMap`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME MemberList=InitialCluster
 pub struct MemberList {
     by_name: BTreeMap<String, Vec<Url>>,
 }
 
 impl MemberList {
-    /// Parses `name=url,...`. A repeated name adds a URL to its member. Empty parts are ignored.
+    /// Parses `name=url,...`. A repeated name adds a URL to its member. Skips empty entries.
     ///
     /// # Errors
-    /// A URL is not a valid peer URL, in etcd's words.
+    /// Fails with etcd's message if a URL is not a valid peer URL.
     pub fn parse(text: &str) -> Result<MemberList, ListError> {
         let mut list = MemberList::default();
-        for part in text.split(',').filter(|part| !part.is_empty()) {
-            let (name, url) = part.split_once('=').unwrap_or((part, ""));
+        for entry in text.split(',').filter(|entry| !entry.is_empty()) {
+            let (name, url) = entry.split_once('=').unwrap_or((entry, ""));
             let url = Url::parse(url)?;
             list.by_name.entry(name.to_owned()).or_default().push(url);
         }
-        list.by_name.values_mut().for_each(|urls| urls.sort());
+
+        for urls in list.by_name.values_mut() {
+            urls.sort();
+        }
         Ok(list)
     }
 
     /// Returns a list with one member.
+    // RENAME of=single_member
     pub fn of(name: &str, urls: &[Url]) -> MemberList {
         let mut urls = urls.to_vec();
         urls.sort();
         MemberList { by_name: BTreeMap::from([(name.to_owned(), urls)]) }
     }
 
-    /// Returns the peer URLs of a member, sorted.
+    /// Returns the sorted peer URLs of the member `name`, or `None` if it is not listed.
+    // RENAME urls_of=peer_urls
     pub fn urls_of(&self, name: &str) -> Option<&[Url]> {
         self.by_name.get(name).map(Vec::as_slice)
     }
@@ -75,16 +82,17 @@ impl MemberList {
         self.by_name.values().flatten().any(Url::is_tls)
     }
 
-    /// Returns whether a URL occurs twice, under any names.
+    /// Returns whether any URL is listed twice, for the same member or for different members.
     pub fn has_duplicate_url(&self) -> bool {
-        let mut seen = BTreeSet::new();
-        !self.by_name.values().flatten().all(|url| seen.insert(url))
+        let urls = self.by_name.values().flatten();
+        let unique_urls: BTreeSet<&Url> = urls.clone().collect();
+        unique_urls.len() < urls.count()
     }
 
-    /// Returns the initial members with their ids, in ascending order.
+    /// Returns the members sorted by ID. Each ID is derived from the peer URLs and `token`.
     ///
     /// # Errors
-    /// Two members have one id, or an id is 0, which is reserved.
+    /// Fails if two members have the same ID, or if an ID is the reserved value 0.
     pub fn initial_members(&self, token: &str) -> Result<Vec<Member>, ListError> {
         let mut members = BTreeMap::new();
         for (name, urls) in &self.by_name {
@@ -93,6 +101,7 @@ impl MemberList {
             if id == MemberId::NONE {
                 return Err(ListError::ZeroId);
             }
+
             let member = Member { id, peer_urls, name: name.clone(), ..Member::default() };
             if members.insert(id, member).is_some() {
                 return Err(ListError::DuplicateId { id, name: name.clone() });
@@ -105,11 +114,11 @@ impl MemberList {
 impl fmt::Display for MemberList {
     /// Formats the members sorted by name, as etcd does.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self
+        let mut pairs: Vec<String> = self
             .by_name
             .iter()
-            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
-        let mut pairs: Vec<String> = pairs.collect();
+            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+            .collect();
         pairs.sort();
         f.write_str(&pairs.join(","))
     }
@@ -120,27 +129,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parsed_list_is_printed_sorted_by_name() {
-        let list = MemberList::parse("b=http://b:1,,a=http://z:1,a=http://a:1").expect("it fits");
+    fn initial_cluster_groups_and_sorts_urls_by_member_name() {
+        let list =
+            MemberList::parse("b=http://b:1,,a=http://z:1,a=http://a:1").expect("valid list");
         assert_eq!(list.to_string(), "a=http://a:1,a=http://z:1,b=http://b:1");
         assert_eq!(list.len(), 2);
         assert_eq!(list.urls_of("a").map(<[Url]>::len), Some(2));
         assert!(!list.has_duplicate_url() && !list.is_empty());
-        assert!(MemberList::parse("").expect("nobody").is_empty());
-        assert!(MemberList::parse("a=http://a:1,b=http://a:1").expect("twice").has_duplicate_url());
-        let error = MemberList::parse("a").expect_err("no URL");
+        assert!(MemberList::parse("").expect("an empty list is valid").is_empty());
+    }
+
+    #[test]
+    fn has_duplicate_url_detects_url_shared_by_two_members() {
+        assert!(
+            MemberList::parse("a=http://a:1,b=http://a:1").expect("valid list").has_duplicate_url()
+        );
+    }
+
+    #[test]
+    fn initial_cluster_rejects_member_without_url() {
+        let error = MemberList::parse("a").expect_err("the URL is missing");
         assert_eq!(error.to_string(), "URL scheme must be http, https, unix, or unixs: ");
     }
 
     #[test]
-    fn founders_have_the_identities_of_a_real_cluster() {
-        // The id is from etcd 3.5.16 --name n1 --initial-cluster n1=http://127.0.0.1:23800.
-        let list = MemberList::parse("n1=http://127.0.0.1:23800").expect("it fits");
-        let founders = list.initial_members("etcd-cluster").expect("one");
-        assert_eq!(founders[0].id.to_string(), "2e1259d415f2a040");
-        let twins = MemberList::parse("a=http://a:1,b=http://a:1").expect("it fits");
-        assert!(
-            twins.initial_members("t").expect_err("twins").to_string().contains("identical ID")
-        );
+    fn initial_member_id_matches_upstream() {
+        // The ID is from etcd 3.5.16 with `--name n1 --initial-cluster n1=http://127.0.0.1:23800`.
+        let list = MemberList::parse("n1=http://127.0.0.1:23800").expect("valid list");
+        let members = list.initial_members("etcd-cluster").expect("valid IDs");
+        assert_eq!(members[0].id.to_string(), "2e1259d415f2a040");
+    }
+
+    #[test]
+    fn initial_members_rejects_duplicate_ids() {
+        let list = MemberList::parse("a=http://a:1,b=http://a:1").expect("valid list");
+        let error = list.initial_members("t").expect_err("equal URLs produce equal IDs");
+        assert!(error.to_string().contains("identical ID"));
     }
 }

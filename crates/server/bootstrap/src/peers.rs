@@ -1,4 +1,4 @@
-//! Queries to other members before this one starts (http.md 4).
+//! Fetches the member list and the cluster version from peers during bootstrap (http.md 4).
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use tracing::warn;
 
 use crate::http::{Http, HttpError, HttpRequest, Target};
 
-/// Reason why a query to other members has no result.
+/// Failure of a query to other members.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
     #[error("failed to get raft cluster member(s) from the given URLs")]
     EmptyCluster,
     #[error("could not retrieve cluster information from the given URLs")]
-    NoReply,
+    NoResponse,
     #[error("the member has no peer URL")]
     NoUrl,
     #[error("not a list of members: {0}")]
-    Members(serde_json::Error),
+    InvalidMembers(serde_json::Error),
     #[error("failed to parse cluster ID {0:?}")]
     ClusterId(String),
     #[error(transparent)]
@@ -33,119 +33,136 @@ pub(crate) enum QueryError {
     Bool(#[from] number::NumberError),
 }
 
-/// Cluster as one of its members describes it.
+/// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExistingCluster {
-    /// Id of the cluster.
+    // RENAME cluster=id
     pub(crate) cluster: ClusterId,
-    /// Members by ascending id; at least one.
+    /// Members sorted by ID.
     pub(crate) members: Vec<Member>,
 }
 
-/// Queries `/members` at each URL in turn, until a reply has `listed` members. If none has, the
-/// first reply is returned.
+/// Queries `/members` at each URL in turn until a response lists `expected_count` members. Falls
+/// back to the first response, and ignores later responses that have a different cluster ID.
 ///
-/// etcd always takes the first reply. There a new member fails if the queried member has not
-/// applied the addition yet.
+/// Upstream always uses the first response, so a new member fails to start if the queried member
+/// has not yet applied the membership change.
 ///
 /// # Errors
-/// No member answers, or the first reply has no members, in etcd's words.
+/// Fails with etcd's message if no member responds, or if the first response lists no members.
+// RENAME members=fetch_cluster
 pub(crate) async fn members(
     http: &Http,
     urls: &[Url],
-    listed: usize,
-    within: Duration,
+    expected_count: usize,
+    timeout: Duration,
 ) -> Result<ExistingCluster, QueryError> {
-    let mut first: Option<ExistingCluster> = None;
+    let mut fallback: Option<ExistingCluster> = None;
     for url in urls {
-        match members_of(http, url, within).await {
-            Ok(existing) if existing.members.is_empty() && first.is_none() => {
+        match fetch_cluster_from_url(http, url, timeout).await {
+            Ok(cluster) if cluster.members.is_empty() && fallback.is_none() => {
                 return Err(QueryError::EmptyCluster);
             }
-            Ok(existing) => {
-                let same = first.as_ref().is_none_or(|first| first.cluster == existing.cluster);
-                if same && existing.members.len() == listed {
-                    return Ok(existing);
+            Ok(cluster) => {
+                let is_same_cluster =
+                    fallback.as_ref().is_none_or(|fallback| fallback.cluster == cluster.cluster);
+                if is_same_cluster && cluster.members.len() == expected_count {
+                    return Ok(cluster);
                 }
-                first.get_or_insert(existing);
+                fallback.get_or_insert(cluster);
             }
             Err(error) => {
-                warn!(address = %format!("{url}/members"), error = %error, "failed to get cluster response");
+                warn!(
+                    address = %format!("{url}/members"),
+                    error = %error,
+                    "failed to get cluster response"
+                );
             }
         }
     }
-    first.ok_or(QueryError::NoReply)
+    fallback.ok_or(QueryError::NoResponse)
 }
 
-/// Queries `/members` at all URLs concurrently, and returns the first list that is not empty. etcd
-/// queries in turn, so the initial members of a cluster, which listen but do not reply yet, wait
-/// for each other one by one.
+/// Queries `/members` at all URLs concurrently, and returns the first non-empty member list.
+///
+/// Upstream queries sequentially. Members that bootstrap at the same time already listen but do not
+/// respond yet, so upstream waits for one timeout per member.
+// RENAME members_of_any=fetch_cluster_concurrently
 pub(crate) async fn members_of_any(
     http: &Http,
     urls: Vec<Url>,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<ExistingCluster> {
-    let mut asking = tokio::task::JoinSet::new();
+    let mut queries = tokio::task::JoinSet::new();
     for url in urls {
         let http = http.clone();
-        asking.spawn(async move { members_of(&http, &url, within).await });
+        queries.spawn(async move { fetch_cluster_from_url(&http, &url, timeout).await });
     }
-    while let Some(answer) = asking.join_next().await {
-        if let Ok(Ok(existing)) = answer
-            && !existing.members.is_empty()
+
+    while let Some(result) = queries.join_next().await {
+        if let Ok(Ok(cluster)) = result
+            && !cluster.members.is_empty()
         {
-            return Some(existing);
+            return Some(cluster);
         }
     }
     None
 }
 
-async fn members_of(
+async fn fetch_cluster_from_url(
     http: &Http,
     url: &Url,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<ExistingCluster, QueryError> {
-    let answer = http.request(&Target::peer(url), HttpRequest::get("/members"), within).await?;
-    // As in etcd, the body decides, not the status.
-    let rows: Vec<serde_json::Value> =
-        serde_json::from_slice(&answer.body).map_err(QueryError::Members)?;
-    let member = |row: serde_json::Value| Member::from_json(row.to_string().as_bytes());
-    let mut members = rows.into_iter().map(member).collect::<Result<Vec<Member>, _>>();
+    let response = http.request(&Target::peer(url), HttpRequest::get("/members"), timeout).await?;
+
+    // As in etcd, the status code is ignored as long as the body parses.
+    let json_members: Vec<serde_json::Value> =
+        serde_json::from_slice(&response.body).map_err(QueryError::InvalidMembers)?;
+    let parse_member = |json: serde_json::Value| Member::from_json(json.to_string().as_bytes());
+    let mut members =
+        json_members.into_iter().map(parse_member).collect::<Result<Vec<Member>, _>>();
     if let Ok(members) = &mut members {
         members.sort_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
     }
-    let id = answer.header("X-Etcd-Cluster-ID");
-    let cluster = parse_member_id(id).ok_or_else(|| QueryError::ClusterId(id.to_owned()))?;
+
+    let id_header = response.header("X-Etcd-Cluster-ID");
+    let cluster_id =
+        parse_member_id(id_header).ok_or_else(|| QueryError::ClusterId(id_header.to_owned()))?;
     Ok(ExistingCluster {
-        cluster: ClusterId(cluster.0),
-        members: members.map_err(QueryError::Members)?,
+        cluster: ClusterId(cluster_id.0),
+        members: members.map_err(QueryError::InvalidMembers)?,
     })
 }
 
 /// A member to query, with its URLs from the flags.
 #[derive(Clone, Debug)]
+// RENAME Remote=RemoteMember
 pub(crate) struct Remote {
-    /// Id in the cluster, for the log.
+    /// Member ID, used only for logging.
     pub(crate) id: String,
-    /// URLs in the order of the queries.
+    /// Peer URLs, in the order in which they are tried.
     pub(crate) urls: Vec<Url>,
 }
 
-/// Returns whether this member can work in the cluster of `remotes`: at least one cluster version
-/// is known, and this release supports all known ones.
-pub(crate) async fn is_compatible(http: &Http, remotes: &[Remote], within: Duration) -> bool {
+/// Returns whether this member can join `remotes`: at least one of them must report a cluster
+/// version, and this release must support every reported version.
+// RENAME is_compatible=is_cluster_compatible
+pub(crate) async fn is_compatible(http: &Http, remotes: &[Remote], timeout: Duration) -> bool {
     let mut versions = Vec::new();
     for remote in remotes {
-        match version_of(http, remote, within).await {
-            Ok(cluster) => versions.push((remote.id.as_str(), cluster)),
+        match fetch_cluster_version(http, remote, timeout).await {
+            Ok(version) => versions.push((remote.id.as_str(), version)),
             Err(error) => {
                 warn!("remote-member-id" = %remote.id, error = %error, "failed to get version");
             }
         }
     }
-    let window = VersionRange::of(downgrade_enabled(http, remotes, within).await);
-    window.contains_all(&versions)
+
+    let joinable_versions =
+        VersionRange::joinable(fetch_downgrade_enabled(http, remotes, timeout).await);
+    joinable_versions.accepts_versions(&versions)
 }
 
 /// Range of cluster versions that a member may join.
@@ -155,30 +172,32 @@ struct VersionRange {
     max: Version,
 }
 
-/// Version of a new cluster, until its leader has set another.
-const NEW_CLUSTER: Version = Version::major_minor(3, 0);
-/// Oldest version that this release works with. etcd's is 3.0.
-const OLDEST_SUPPORTED: Version = Version::major_minor(3, 5);
+/// The cluster version that a new cluster starts with, until its leader raises it.
+const NEW_CLUSTER_VERSION: Version = Version::major_minor(3, 0);
+/// Oldest cluster version that Mainstay can join. Upstream accepts 3.0 and later.
+const MIN_SUPPORTED_VERSION: Version = Version::major_minor(3, 5);
 
 impl VersionRange {
-    /// Returns the range. During a downgrade, a member joins only if the cluster's version is one
-    /// minor above its own: this is the member that is downgraded.
-    fn of(downgrading: bool) -> VersionRange {
-        let own = ETCD_VERSION.without_patch();
-        if downgrading {
-            let above = Version::major_minor(own.major, own.minor + 1);
-            VersionRange { min: above, max: above }
+    /// Returns the cluster versions that this member may join. During a downgrade it is one of
+    /// the downgraded members, so the cluster must be exactly one minor version ahead.
+    fn joinable(is_downgrading: bool) -> VersionRange {
+        let local_version = ETCD_VERSION.without_patch();
+        if is_downgrading {
+            let next_minor = Version::major_minor(local_version.major, local_version.minor + 1);
+            VersionRange { min: next_minor, max: next_minor }
         } else {
-            VersionRange { min: NEW_CLUSTER, max: own }
+            VersionRange { min: NEW_CLUSTER_VERSION, max: local_version }
         }
     }
 
-    fn contains_all(self, versions: &[(&str, String)]) -> bool {
-        let mut known = false;
+    /// Returns whether at least one version parses, and all that parse are supported. Each pair
+    /// holds a member ID and the cluster version that the member reported.
+    fn accepts_versions(self, versions: &[(&str, String)]) -> bool {
+        let mut has_valid_version = false;
         for (id, text) in versions {
-            // A version has three parts. A new cluster replies "not_decided".
-            let version = Some(text).filter(|text| text.matches('.').count() == 2);
-            let Some(version) = version.and_then(|text| text.parse::<Version>().ok()) else {
+            // A new cluster reports "not_decided" instead of `major.minor.patch`.
+            let has_three_parts = text.matches('.').count() == 2;
+            let Some(version) = text.parse::<Version>().ok().filter(|_| has_three_parts) else {
                 warn!(
                     "remote-member-id" = id,
                     "remote-member-cluster-version" = %text,
@@ -186,12 +205,13 @@ impl VersionRange {
                 );
                 continue;
             };
-            let old = version < OLDEST_SUPPORTED && version != NEW_CLUSTER;
-            if version < self.min || old {
+
+            let is_unsupported = version < MIN_SUPPORTED_VERSION && version != NEW_CLUSTER_VERSION;
+            if version < self.min || is_unsupported {
                 warn!(
                     "remote-member-id" = id,
                     "remote-member-cluster-version" = %version,
-                    "minimum-cluster-version-supported" = %self.min.max(OLDEST_SUPPORTED),
+                    "minimum-cluster-version-supported" = %self.min.max(MIN_SUPPORTED_VERSION),
                     "cluster version of remote member is not compatible; too low"
                 );
                 return false;
@@ -205,34 +225,40 @@ impl VersionRange {
                 );
                 return false;
             }
-            known = true;
+            has_valid_version = true;
         }
-        known
+        has_valid_version
     }
 }
 
-/// Reply to `GET /version`, reduced to the cluster's version.
+/// Response to `GET /version`, reduced to the cluster version.
 #[derive(Deserialize)]
-struct Versions {
+struct VersionResponse {
     #[serde(default, rename = "etcdcluster")]
     cluster: String,
 }
 
-async fn version_of(http: &Http, remote: &Remote, within: Duration) -> Result<String, QueryError> {
-    first_reply(http, remote, "/version", within, |body| {
-        serde_json::from_slice::<Versions>(body).map(|v| v.cluster).map_err(QueryError::Json)
+async fn fetch_cluster_version(
+    http: &Http,
+    remote: &Remote,
+    timeout: Duration,
+) -> Result<String, QueryError> {
+    query_member(http, remote, "/version", timeout, |body| {
+        serde_json::from_slice::<VersionResponse>(body)
+            .map(|response| response.cluster)
+            .map_err(QueryError::Json)
     })
     .await
 }
 
-/// Returns the first member's reply, or false if no member replies.
-async fn downgrade_enabled(http: &Http, remotes: &[Remote], within: Duration) -> bool {
+/// Returns the downgrade status from the first member that responds, or false if none does.
+async fn fetch_downgrade_enabled(http: &Http, remotes: &[Remote], timeout: Duration) -> bool {
     for remote in remotes {
-        let read = |body: &[u8]| {
+        let parse_body = |body: &[u8]| {
             let text = str::from_utf8(body)?;
             Ok(number::parse_bool(text)?)
         };
-        match first_reply(http, remote, "/downgrade/enabled", within, read).await {
+        match query_member(http, remote, "/downgrade/enabled", timeout, parse_body).await {
             Ok(enabled) => return enabled,
             Err(error) => {
                 warn!(
@@ -246,33 +272,43 @@ async fn downgrade_enabled(http: &Http, remotes: &[Remote], within: Duration) ->
     false
 }
 
-/// Queries the URLs of a member until one gives a valid reply, else returns the last error.
-async fn first_reply<T>(
+/// Tries each URL of a member until one returns a valid response. Otherwise returns the last error.
+async fn query_member<T>(
     http: &Http,
     remote: &Remote,
     path: &str,
-    within: Duration,
-    read: impl Fn(&[u8]) -> Result<T, QueryError>,
+    timeout: Duration,
+    parse_body: impl Fn(&[u8]) -> Result<T, QueryError>,
 ) -> Result<T, QueryError> {
-    let mut last = QueryError::NoUrl;
+    let mut last_error = QueryError::NoUrl;
     for url in &remote.urls {
         let address = format!("{url}{path}");
-        let answer = http.request(&Target::peer(url), HttpRequest::get(path), within).await;
-        last = match answer {
-            Ok(answer) => match read(&answer.body) {
-                Ok(found) => return Ok(found),
-                Err(e) => {
-                    warn!(address = %address, "remote-member-id" = %remote.id, error = %e, "failed to unmarshal response");
-                    e
+        let result = http.request(&Target::peer(url), HttpRequest::get(path), timeout).await;
+        last_error = match result {
+            Ok(response) => match parse_body(&response.body) {
+                Ok(value) => return Ok(value),
+                Err(error) => {
+                    warn!(
+                        address = %address,
+                        "remote-member-id" = %remote.id,
+                        error = %error,
+                        "failed to unmarshal response"
+                    );
+                    error
                 }
             },
-            Err(e) => {
-                warn!(address = %address, "remote-member-id" = %remote.id, error = %e, "failed to reach the peer URL");
-                e.into()
+            Err(error) => {
+                warn!(
+                    address = %address,
+                    "remote-member-id" = %remote.id,
+                    error = %error,
+                    "failed to reach the peer URL"
+                );
+                error.into()
             }
         };
     }
-    Err(last)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -280,8 +316,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_joined_within_the_window_of_versions() {
-        for (downgrading, clusters, fits) in [
+    fn joinable_range_accepts_only_supported_cluster_versions() {
+        for (is_downgrading, cluster_versions, is_joinable) in [
             (false, vec!["3.7.0"], true),
             (false, vec!["3.5.0", "3.5.0"], true),
             (false, vec!["3.0.0"], true),
@@ -300,11 +336,11 @@ mod tests {
             (true, vec!["3.9.0"], false),
         ] {
             let versions: Vec<(&str, String)> =
-                clusters.iter().map(|text| ("1", (*text).to_owned())).collect();
+                cluster_versions.iter().map(|text| ("1", (*text).to_owned())).collect();
             assert_eq!(
-                VersionRange::of(downgrading).contains_all(&versions),
-                fits,
-                "{downgrading} {clusters:?}"
+                VersionRange::joinable(is_downgrading).accepts_versions(&versions),
+                is_joinable,
+                "{is_downgrading} {cluster_versions:?}"
             );
         }
     }

@@ -1,7 +1,7 @@
-//! An HTTP proxy before other members, or before the old discovery service (`--discovery-proxy`).
+//! HTTP proxy support for requests to peers and to the v2 discovery service (`--discovery-proxy`).
 //!
-//! As in Go's client, a plain request goes to the proxy with its whole URL. For a request over TLS,
-//! the proxy opens a tunnel.
+//! As in the Go client, a plaintext request is sent to the proxy with its absolute URL, while a TLS
+//! request goes through a `CONNECT` tunnel.
 
 use mainstay_dial::{basic_authorization, open_tunnel};
 use mainstay_types::url::split_authority;
@@ -10,8 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::discovery_error::DiscoveryError;
 use crate::http::{HttpError, Target};
 
-/// Address of the proxy, and the credentials for it.
+/// Address and credentials of an HTTP proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Proxy=ProxyEndpoint
 pub(crate) struct Proxy {
     pub(crate) target: Target,
     /// Value of `Proxy-Authorization`.
@@ -19,44 +20,46 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Parses the flag: a URL, which may lack `http://`. An empty text gives `None`.
+    /// Parses `--discovery-proxy`, a URL whose scheme is optional. Returns `None` if it is empty.
     ///
     /// # Errors
-    /// The URL is invalid, in the words of etcd 3.5.
+    /// Fails with etcd 3.5's message if the URL is invalid.
     pub(crate) fn parse(text: &str) -> Result<Option<Proxy>, DiscoveryError> {
         if text.is_empty() {
             return Ok(None);
         }
-        let (tls, rest) = match text.split_once("://") {
+
+        let (uses_tls, rest) = match text.split_once("://") {
             Some(("https", rest)) => (true, rest),
             Some(("http", rest)) => (false, rest),
             _ => (false, text),
         };
         let (user, host_port, _) = split_authority(rest);
-        let target = Target::authority(tls, host_port);
-        let target = target.ok_or_else(|| DiscoveryError::InvalidProxy(text.to_owned()))?;
+        let target = Target::authority(uses_tls, host_port)
+            .ok_or_else(|| DiscoveryError::InvalidProxy(text.to_owned()))?;
         let authorization = user.map(basic_authorization);
         Ok(Some(Proxy { target, authorization }))
     }
 
-    /// Returns the proxy that the environment names for a server.
+    /// Returns the proxy that the environment variables select for `host:port`, if any.
     pub(crate) fn from_environment(
         host: &str,
         port: u16,
-        tls: bool,
+        uses_tls: bool,
     ) -> Result<Option<Proxy>, HttpError> {
-        let Some(named) = mainstay_dial::Proxy::from_environment(host, port, tls) else {
+        let Some(proxy) = mainstay_dial::Proxy::from_environment(host, port, uses_tls) else {
             return Ok(None);
         };
-        named.check_supported()?;
-        let target = Target::tcp(false, &named.host, named.port);
-        Ok(Some(Proxy { target, authorization: named.authorization }))
+        proxy.check_supported()?;
+        let target = Target::tcp(false, &proxy.host, proxy.port);
+        Ok(Some(Proxy { target, authorization: proxy.authorization }))
     }
 
     /// Requests a tunnel to `authority` on a connection to the proxy.
     ///
     /// # Errors
-    /// The proxy refuses the tunnel.
+    /// Fails if the proxy refuses the tunnel or the connection breaks.
+    // RENAME tunnel=open_tunnel
     pub(crate) async fn tunnel<S>(&self, socket: &mut S, authority: &str) -> Result<(), HttpError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -70,48 +73,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxies_are_urls_or_nearly() {
-        let parse = |text| Proxy::parse(text).expect("a proxy").expect("one");
-        let plain =
-            |tls, host, port| Proxy { target: Target::tcp(tls, host, port), authorization: None };
+    fn proxy_parse_accepts_optional_scheme_and_credentials() {
+        let parse = |text| Proxy::parse(text).expect("valid URL").expect("non-empty URL");
+        let anonymous_proxy = |uses_tls, host, port| Proxy {
+            target: Target::tcp(uses_tls, host, port),
+            authorization: None,
+        };
+
         assert_eq!(Proxy::parse("").unwrap(), None);
-        assert_eq!(parse("http://p:3128"), plain(false, "p", 3128));
-        assert_eq!(parse("p:3128"), plain(false, "p", 3128));
-        assert_eq!(parse("https://p/path"), plain(true, "p", 443));
-        assert_eq!(parse("http://[::1]:1"), plain(false, "::1", 1));
-        let known = parse("http://me:se%63ret@p:1").authorization;
-        assert_eq!(known.as_deref(), Some("Basic bWU6c2VjcmV0"));
+        assert_eq!(parse("http://p:3128"), anonymous_proxy(false, "p", 3128));
+        assert_eq!(parse("p:3128"), anonymous_proxy(false, "p", 3128));
+        assert_eq!(parse("https://p/path"), anonymous_proxy(true, "p", 443));
+        assert_eq!(parse("http://[::1]:1"), anonymous_proxy(false, "::1", 1));
+
+        let authorization = parse("http://me:se%63ret@p:1").authorization;
+        assert_eq!(authorization.as_deref(), Some("Basic bWU6c2VjcmV0"));
         assert_eq!(parse("me@p:1").authorization.as_deref(), Some("Basic bWU6"));
-        for wrong in ["http://", "p:x", "http://:1", "http://me@"] {
-            let told = Proxy::parse(wrong).expect_err("no proxy").to_string();
-            assert_eq!(told, format!("invalid proxy address {wrong:?}"));
+    }
+
+    #[test]
+    fn proxy_parse_rejects_invalid_address() {
+        for address in ["http://", "p:x", "http://:1", "http://me@"] {
+            let error = Proxy::parse(address).expect_err("invalid address").to_string();
+            assert_eq!(error, format!("invalid proxy address {address:?}"));
         }
     }
 
     #[test]
-    fn a_tunnel_is_asked_for_and_may_be_refused() {
+    fn proxy_tunnel_sends_connect_and_reports_refusal() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let ask = |answer: &'static [u8]| {
+        let request_tunnel = |response: &'static [u8]| {
             runtime.block_on(async {
-                let (mut ours, mut theirs) = duplex(1 << 16);
-                theirs.write_all(answer).await.expect("room");
-                let proxy = Proxy::parse("http://me:x@p:1").expect("a proxy").expect("one");
-                let told = proxy.tunnel(&mut ours, "d:443").await;
-                drop(ours);
-                let mut asked = String::new();
-                theirs.read_to_string(&mut asked).await.expect("text");
-                (told.map_err(|error| error.to_string()), asked)
+                let (mut client_socket, mut proxy_socket) = duplex(1 << 16);
+                proxy_socket.write_all(response).await.expect("write the response");
+                let proxy =
+                    Proxy::parse("http://me:x@p:1").expect("valid URL").expect("non-empty URL");
+                let result = proxy.tunnel(&mut client_socket, "d:443").await;
+                drop(client_socket);
+                let mut request = String::new();
+                proxy_socket.read_to_string(&mut request).await.expect("read the request");
+                (result.map_err(|error| error.to_string()), request)
             })
         };
-        let (told, asked) = ask(b"HTTP/1.1 200 Connection established\r\nVia: p\r\n\r\n");
-        assert_eq!(told, Ok(()));
-        let auth = "Proxy-Authorization: Basic bWU6eA==\r\n";
-        assert_eq!(asked, format!("CONNECT d:443 HTTP/1.1\r\nHost: d:443\r\n{auth}\r\n"));
-        let (told, _) = ask(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
-        let refused = "proxyconnect tcp: 407 Proxy Authentication Required";
-        assert_eq!(told, Err(refused.to_owned()));
-        assert!(ask(b"SSH-2.0-nothing\r\n\r\n").0.is_err());
+
+        let (result, request) =
+            request_tunnel(b"HTTP/1.1 200 Connection established\r\nVia: p\r\n\r\n");
+        assert_eq!(result, Ok(()));
+        let auth_header = "Proxy-Authorization: Basic bWU6eA==\r\n";
+        assert_eq!(request, format!("CONNECT d:443 HTTP/1.1\r\nHost: d:443\r\n{auth_header}\r\n"));
+
+        let (result, _) = request_tunnel(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
+        let expected_error = "proxyconnect tcp: 407 Proxy Authentication Required";
+        assert_eq!(result, Err(expected_error.to_owned()));
+        assert!(request_tunnel(b"SSH-2.0-nothing\r\n\r\n").0.is_err());
     }
 }

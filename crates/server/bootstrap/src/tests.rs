@@ -1,10 +1,9 @@
-//! Tests of every rule and its error text, with a fake resolver, fake members and a fake of the old
-//! discovery service.
+//! Tests of the bootstrap rules and error messages, against fake DNS, peers and v2 discovery.
 
 mod joining;
-mod old_discovery;
+mod peer_tls;
 mod static_list;
-mod with_tls;
+mod v2_discovery;
 
 use mainstay_member_runtime::Bootstrap;
 
@@ -12,35 +11,43 @@ use crate::Error;
 use crate::bootstrapper::Bootstrapper;
 use crate::fakes::{FakeResolver, LONG, config, short_timeouts};
 
-/// Runs the bootstrap with these flags.
-fn bootstrap(args: &[&str], names: FakeResolver) -> Result<Bootstrap, Error> {
+/// Runs the bootstrap with the command line `args`.
+// RENAME bootstrap=run_bootstrap
+fn bootstrap(args: &[&str], resolver: FakeResolver) -> Result<Bootstrap, Error> {
     let config = config(args);
     let mut timeouts = short_timeouts();
-    if names.late.get() > 0 {
+    if resolver.late.get() > 0 {
         timeouts.resolve = LONG;
     }
-    // A port of loopback answers or refuses. Other addresses may stay silent.
+    // A loopback port responds or refuses the connection. Other addresses may never respond.
     if config.initial_cluster.contains("//127.0.0.1:") {
         timeouts.previous_run = LONG;
     }
-    let mut founder = Bootstrapper::new(&config, names, timeouts).expect("no certificates to read");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime").block_on(founder.run())
+
+    let mut bootstrapper =
+        Bootstrapper::new(&config, resolver, timeouts).expect("load the TLS files");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("build a runtime");
+    runtime.block_on(bootstrapper.run())
 }
 
-/// Returns the error text of the bootstrap with these flags.
-fn bootstrap_error(args: &[&str], names: FakeResolver) -> String {
-    match bootstrap(args, names) {
+/// Runs a bootstrap that must fail, and returns the error message.
+// RENAME bootstrap_error=expect_bootstrap_error
+fn bootstrap_error(args: &[&str], resolver: FakeResolver) -> String {
+    match bootstrap(args, resolver) {
         Err(error) => error.to_string(),
-        Ok(founding) => panic!("{args:?}: {founding:?}"),
+        Ok(outcome) => panic!("{args:?}: {outcome:?}"),
     }
 }
 
-/// Returns `id name urls` of every initial member.
-fn initial_members(args: &[&str], names: FakeResolver) -> Vec<String> {
-    match bootstrap(args, names) {
-        Ok(Bootstrap::New { me, members }) => {
-            assert!(members.iter().any(|member| member.id == me));
+/// Runs a bootstrap that must create a cluster, and returns each member as `id name urls`.
+// RENAME initial_members=expect_new_cluster
+fn initial_members(args: &[&str], resolver: FakeResolver) -> Vec<String> {
+    match bootstrap(args, resolver) {
+        Ok(Bootstrap::New { me: local_id, members }) => {
+            assert!(members.iter().any(|member| member.id == local_id));
             members
                 .iter()
                 .map(|member| {
@@ -50,4 +57,12 @@ fn initial_members(args: &[&str], names: FakeResolver) -> Vec<String> {
         }
         other => panic!("{args:?}: {other:?}"),
     }
+}
+
+/// Converts members of the form `id name urls` to a sorted list of `name urls`.
+fn strip_ids_and_sort(members: &[String]) -> Vec<&str> {
+    let mut names_and_urls: Vec<&str> =
+        members.iter().map(|member| member.split_once(' ').expect("starts with an ID").1).collect();
+    names_and_urls.sort_unstable();
+    names_and_urls
 }

@@ -1,4 +1,4 @@
-//! Compares two lists of URLs by the addresses behind their names (etcd's `URLStringsEqual`).
+//! Compares two lists of URLs by their resolved addresses (etcd's `URLStringsEqual`).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,60 +9,67 @@ use tracing::{info, warn};
 
 use crate::resolver::{ResolveError, Resolver};
 
-/// Reason why two lists of URLs are not equal, in etcd's words.
+/// The difference between two lists of URLs. The messages match etcd's.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UrlMismatch {
-    #[error("len({}) != len({})", quoted(.0), quoted(.1))]
+    #[error("len({}) != len({})", quote_urls(.0), quote_urls(.1))]
     Length(Vec<Url>, Vec<Url>),
     #[error("resolved urls: {0:?} != {1:?}")]
     Address(String, String),
-    #[error("failed to resolve {url:?} ({why})")]
-    Unresolved { url: String, why: ResolveError },
+    #[error("failed to resolve {url:?} ({cause})")]
+    Unresolved { url: String, cause: ResolveError },
 }
 
-/// Comparison of URLs, which resolves names if necessary.
-pub(crate) struct UrlComparer<'a, N> {
-    pub(crate) resolver: &'a N,
-    /// Time after which names are no longer resolved.
+/// Compares URLs, resolving hostnames if necessary.
+pub(crate) struct UrlComparer<'a, R> {
+    pub(crate) resolver: &'a R,
+    /// No lookup is started after this time.
     pub(crate) deadline: Instant,
-    /// Pause between two lookups.
+    /// Delay before a failed lookup is retried.
+    // RENAME pause=retry_delay
     pub(crate) pause: Duration,
 }
 
-impl<N: Resolver> UrlComparer<'_, N> {
-    /// Checks that `a` and `b` are equal as text, else after their names are resolved. `localhost`
-    /// and sockets are never resolved. The error is etcd's.
-    pub(crate) async fn check_equal(&self, a: &[Url], b: &[Url]) -> Result<(), UrlMismatch> {
-        if a.len() != b.len() {
-            return Err(UrlMismatch::Length(a.to_vec(), b.to_vec()));
+impl<R: Resolver> UrlComparer<'_, R> {
+    /// Checks that two lists contain the same URLs, either literally or after resolving hostnames.
+    /// `localhost` and Unix sockets are never resolved.
+    pub(crate) async fn check_equal(
+        &self,
+        left_urls: &[Url],
+        right_urls: &[Url],
+    ) -> Result<(), UrlMismatch> {
+        if left_urls.len() != right_urls.len() {
+            return Err(UrlMismatch::Length(left_urls.to_vec(), right_urls.to_vec()));
         }
-        let a = sorted(a.to_vec());
-        let b = sorted(b.to_vec());
-        if a.iter().map(Url::normalized).eq(b.iter().map(Url::normalized)) {
+
+        let left_urls = sort_urls(left_urls.to_vec());
+        let right_urls = sort_urls(right_urls.to_vec());
+        if left_urls.iter().map(Url::normalized).eq(right_urls.iter().map(Url::normalized)) {
             return Ok(());
         }
-        let a = self.resolved(&a).await?;
-        let b = self.resolved(&b).await?;
-        match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
+
+        let left_urls = self.resolve_all(&left_urls).await?;
+        let right_urls = self.resolve_all(&right_urls).await?;
+        match left_urls.iter().zip(&right_urls).find(|(a, b)| a.normalized() != b.normalized()) {
             None => Ok(()),
             Some((a, b)) => Err(UrlMismatch::Address(a.as_str().to_owned(), b.as_str().to_owned())),
         }
     }
 
-    async fn resolved(&self, urls: &[Url]) -> Result<Vec<Url>, UrlMismatch> {
-        let mut out = Vec::with_capacity(urls.len());
+    async fn resolve_all(&self, urls: &[Url]) -> Result<Vec<Url>, UrlMismatch> {
+        let mut resolved_urls = Vec::with_capacity(urls.len());
         for url in urls {
-            let found = self.resolve(url).await;
-            out.push(
-                found
-                    .map_err(|why| UrlMismatch::Unresolved { url: url.as_str().to_owned(), why })?,
-            );
+            let resolved_url = self
+                .resolve(url)
+                .await
+                .map_err(|cause| UrlMismatch::Unresolved { url: url.as_str().to_owned(), cause })?;
+            resolved_urls.push(resolved_url);
         }
-        Ok(sorted(out))
+        Ok(sort_urls(resolved_urls))
     }
 
-    /// Replaces the host of a URL by its address. In a new cluster, DNS may learn a name a little
-    /// later than its member starts.
+    /// Replaces the host of a URL with its IP address. Retries until the deadline, because in a
+    /// new cluster a DNS record may appear shortly after its member starts.
     async fn resolve(&self, url: &Url) -> Result<Url, ResolveError> {
         if url.socket_path().is_some() || url.host() == "localhost" {
             return Ok(url.clone());
@@ -70,30 +77,37 @@ impl<N: Resolver> UrlComparer<'_, N> {
         if let Ok(address) = url.host().parse::<IpAddr>() {
             return Ok(url.with_host(&address.to_string()));
         }
+
         let mut error = ResolveError::Timeout;
         while Instant::now() < self.deadline {
             match self.resolver.addresses(url.host(), url.port()).await {
-                Ok(found) => {
-                    let to = url.with_host(&found[0].to_string());
-                    info!(url = %url, host = url.host(), "resolved-addr" = %to, "resolved URL Host");
-                    return Ok(to);
+                Ok(addresses) => {
+                    let resolved_url = url.with_host(&addresses[0].to_string());
+                    info!(
+                        url = %url,
+                        host = url.host(),
+                        "resolved-addr" = %resolved_url,
+                        "resolved URL Host"
+                    );
+                    return Ok(resolved_url);
                 }
-                Err(why) => error = why,
+                Err(cause) => error = cause,
             }
             warn!(url = %url, host = url.host(), error = %error, "failed to resolve URL Host");
-            sleep(self.pause.min(self.deadline.saturating_duration_since(Instant::now()))).await;
+            let remaining_time = self.deadline.saturating_duration_since(Instant::now());
+            sleep(self.pause.min(remaining_time)).await;
         }
         Err(error)
     }
 }
 
-fn sorted(mut urls: Vec<Url>) -> Vec<Url> {
+fn sort_urls(mut urls: Vec<Url>) -> Vec<Url> {
     urls.sort();
     urls
 }
 
 /// Formats a list like Go's `%q`.
-fn quoted(urls: &[Url]) -> String {
-    let texts: Vec<String> = urls.iter().map(|url| format!("{:?}", url.as_str())).collect();
-    format!("[{}]", texts.join(" "))
+fn quote_urls(urls: &[Url]) -> String {
+    let quoted_urls: Vec<String> = urls.iter().map(|url| format!("{:?}", url.as_str())).collect();
+    format!("[{}]", quoted_urls.join(" "))
 }

@@ -1,4 +1,4 @@
-//! `--initial-cluster-state=existing`.
+//! Tests for joining a running cluster (`--initial-cluster-state=existing`).
 
 use mainstay_member_runtime::Bootstrap;
 
@@ -6,8 +6,8 @@ use super::{bootstrap, bootstrap_error};
 use crate::Error;
 use crate::fakes::{FakePeer, FakeResolver, ok};
 
-/// Returns a list with the running member at `peer` (id 1), and ours at `http://localhost:2380` (id
-/// 2).
+/// Returns a `/members` body that lists `peer` (ID 1) and the joining member (ID 2).
+// RENAME members=members_json
 fn members(peer: &FakePeer) -> String {
     format!(
         "[{{\"id\":2,\"peerURLs\":[\"http://localhost:2380\"]}},\
@@ -16,21 +16,23 @@ fn members(peer: &FakePeer) -> String {
     )
 }
 
-fn join(peer: &FakePeer, more: &[&str]) -> Result<Bootstrap, Error> {
-    let list = format!("--initial-cluster=m1={},me=http://localhost:2380", peer.url());
-    let flags = [&["--name=me", "--initial-cluster-state=existing", &list], more].concat();
+// RENAME join=join_via_peer
+fn join(peer: &FakePeer, extra_flags: &[&str]) -> Result<Bootstrap, Error> {
+    let cluster_flag = format!("--initial-cluster=m1={},me=http://localhost:2380", peer.url());
+    let flags =
+        [&["--name=me", "--initial-cluster-state=existing", &cluster_flag], extra_flags].concat();
     bootstrap(&flags, FakeResolver::default())
 }
 
-fn text(joined: Result<Bootstrap, Error>) -> String {
-    joined.expect_err("a refusal").to_string()
+fn error_message(result: Result<Bootstrap, Error>) -> String {
+    result.expect_err("joining must fail").to_string()
 }
 
-/// Starts a running member that replies with the list `members`.
-fn running_member(members: impl FnOnce(&FakePeer) -> String, version: &str) -> FakePeer {
+/// Starts a fake member that reports the given member list and cluster version.
+fn start_member(build_members_json: impl FnOnce(&FakePeer) -> String, version: &str) -> FakePeer {
     let peer = FakePeer::start();
-    let list = members(&peer);
-    peer.set_members("cdf818194e3a8c32", &list);
+    let body = build_members_json(&peer);
+    peer.set_members("cdf818194e3a8c32", &body);
     peer.on(
         "GET /version",
         ok(&format!("{{\"etcdserver\":\"3.5.16\",\"etcdcluster\":\"{version}\"}}")),
@@ -40,86 +42,101 @@ fn running_member(members: impl FnOnce(&FakePeer) -> String, version: &str) -> F
 }
 
 #[test]
-fn a_member_takes_the_identity_that_the_cluster_gave_it() {
-    let peer = running_member(members, "3.5.0");
-    let Ok(Bootstrap::Join { cluster, me, members }) = join(&peer, &[]) else { panic!("joined") };
+fn join_adopts_member_id_assigned_by_cluster() {
+    let peer = start_member(members, "3.5.0");
+    let Ok(Bootstrap::Join { cluster, me: local_id, members }) = join(&peer, &[]) else {
+        panic!("expected to join")
+    };
+
     assert_eq!(cluster.to_string(), "cdf818194e3a8c32");
-    assert_eq!(me.0, 2);
+    assert_eq!(local_id.0, 2);
     let ids: Vec<u64> = members.iter().map(|member| member.id.0).collect();
     assert_eq!(ids, [1, 2]);
     assert_eq!(members[0].name, "m1");
     assert_eq!(peer.requests(), ["GET /members", "GET /version", "GET /downgrade/enabled"]);
 }
 
-/// Starts two running members, in the order in which they are queried.
-fn two_members() -> [FakePeer; 2] {
-    let mut two = [FakePeer::start(), FakePeer::start()];
-    two.sort_by_key(FakePeer::url);
-    two
+/// Starts two fake members, and returns them in the order in which they will be queried.
+fn start_two_members() -> [FakePeer; 2] {
+    let mut peers = [FakePeer::start(), FakePeer::start()];
+    peers.sort_by_key(FakePeer::url);
+    peers
 }
 
 #[test]
-fn the_member_that_knows_of_the_addition_decides() {
-    let row = |id: u64, url: &str| format!("{{\"id\":{id},\"peerURLs\":[\"{url}\"]}}");
-    for (cluster, fits) in [("1", true), ("2", false)] {
-        let [late, knows] = two_members();
-        let both = [row(1, &late.url()), row(3, &knows.url())].join(",");
-        late.set_members("1", &format!("[{both}]"));
-        knows.set_members(cluster, &format!("[{both},{}]", row(2, "http://localhost:2380")));
-        for peer in [&late, &knows] {
+fn join_skips_peer_with_stale_member_list() {
+    let format_member = |id: u64, url: &str| format!("{{\"id\":{id},\"peerURLs\":[\"{url}\"]}}");
+    for (cluster_id, is_joinable) in [("1", true), ("2", false)] {
+        let [stale_peer, current_peer] = start_two_members();
+        let old_members =
+            [format_member(1, &stale_peer.url()), format_member(3, &current_peer.url())].join(",");
+        stale_peer.set_members("1", &format!("[{old_members}]"));
+        current_peer.set_members(
+            cluster_id,
+            &format!("[{old_members},{}]", format_member(2, "http://localhost:2380")),
+        );
+        for peer in [&stale_peer, &current_peer] {
             peer.on("GET /version", ok("{\"etcdcluster\":\"3.5.0\"}"));
         }
-        let list = format!("m1={},m3={},me=http://localhost:2380", late.url(), knows.url());
-        let list = format!("--initial-cluster={list}");
-        let joined = bootstrap(
-            &["--name=me", "--initial-cluster-state=existing", &list],
+
+        let list =
+            format!("m1={},m3={},me=http://localhost:2380", stale_peer.url(), current_peer.url());
+        let cluster_flag = format!("--initial-cluster={list}");
+        let result = bootstrap(
+            &["--name=me", "--initial-cluster-state=existing", &cluster_flag],
             FakeResolver::default(),
         );
-        if fits {
-            let Ok(Bootstrap::Join { me, members, .. }) = joined else { panic!("joined") };
-            assert_eq!((me.0, members.len()), (2, 3));
+
+        if is_joinable {
+            let Ok(Bootstrap::Join { me: local_id, members, .. }) = result else {
+                panic!("expected to join")
+            };
+            assert_eq!((local_id.0, members.len()), (2, 3));
         } else {
-            // The reply of another cluster does not count, so the error shows the first reply.
-            let error = text(joined);
-            let whole = error.contains("ClusterID:1 ") && error.ends_with("count is unequal");
-            assert!(whole, "{error}");
+            // A response from another cluster is ignored, so the error shows the stale list.
+            let error = error_message(result);
+            let is_count_mismatch =
+                error.contains("ClusterID:1 ") && error.ends_with("count is unequal");
+            assert!(is_count_mismatch, "{error}");
         }
     }
 }
 
 #[test]
-fn joining_without_a_valid_reply_is_refused() {
-    let gone = "--initial-cluster=m1=http://127.0.0.1:1,me=http://localhost:2380";
-    let flags = ["--name=me", "--initial-cluster-state=existing", gone];
-    let unreachable = "cannot fetch cluster info from peer urls: could not retrieve cluster \
+fn join_fails_without_valid_members_response() {
+    let dead_peer_flag = "--initial-cluster=m1=http://127.0.0.1:1,me=http://localhost:2380";
+    let flags = ["--name=me", "--initial-cluster-state=existing", dead_peer_flag];
+    let expected_error = "cannot fetch cluster info from peer urls: could not retrieve cluster \
                        information from the given URLs";
-    assert_eq!(bootstrap_error(&flags, FakeResolver::default()), unreachable);
-    for (cluster, body) in
+    assert_eq!(bootstrap_error(&flags, FakeResolver::default()), expected_error);
+
+    for (cluster_id, body) in
         [("1", "garbage"), ("", "[]"), ("nothex", "[]"), ("1", "{}"), ("1", "[1]"), ("1", "")]
     {
         let peer = FakePeer::start();
-        peer.set_members(cluster, body);
-        assert_eq!(text(join(&peer, &[])), unreachable, "{cluster} {body}");
+        peer.set_members(cluster_id, body);
+        assert_eq!(error_message(join(&peer, &[])), expected_error, "{cluster_id} {body}");
     }
-    let peer = running_member(|_| "[]".to_owned(), "3.5.0");
+
+    let peer = start_member(|_| "[]".to_owned(), "3.5.0");
     assert_eq!(
-        text(join(&peer, &[])),
+        error_message(join(&peer, &[])),
         "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the \
          given URLs"
     );
 }
 
 #[test]
-fn the_list_has_to_fit_the_cluster() {
-    let alone = |peer: &FakePeer| {
+fn join_rejects_unequal_member_count() {
+    let list_only_peer = |peer: &FakePeer| {
         format!(
             "[{{\"id\":1,\"peerURLs\":[\"{}\"],\"name\":\"m1\",\"clientURLs\":[\"http://c:1\"]}}]",
             peer.url()
         )
     };
-    let peer = running_member(alone, "3.5.0");
+    let peer = start_member(list_only_peer, "3.5.0");
     assert_eq!(
-        text(join(&peer, &[])),
+        error_message(join(&peer, &[])),
         format!(
             "error validating peerURLs {{ClusterID:cdf818194e3a8c32 Members:[&{{ID:1 \
              RaftAttributes:{{PeerURLs:[{}] IsLearner:false}} Attributes:{{Name:m1 \
@@ -127,88 +144,121 @@ fn the_list_has_to_fit_the_cluster() {
             peer.url()
         )
     );
-    let elsewhere = |peer: &FakePeer| {
+}
+
+#[test]
+fn join_rejects_mismatched_peer_urls() {
+    let list_other_urls = |peer: &FakePeer| {
         members(peer).replace("http://localhost:2380", "http://10.0.0.9:1\",\"http://10.0.0.9:2")
     };
-    let peer = running_member(elsewhere, "3.5.0");
-    let error = text(join(&peer, &[]));
-    let gist = "PeerURLs: no match found for existing member (2, [http://10.0.0.9:1 \
+    let peer = start_member(list_other_urls, "3.5.0");
+    let error = error_message(join(&peer, &[]));
+    let expected_fragment = "PeerURLs: no match found for existing member (2, [http://10.0.0.9:1 \
                 http://10.0.0.9:2]), last resolver error (len([\"http://10.0.0.9:1\" \
                 \"http://10.0.0.9:2\"]) != len([\"http://";
-    // The error names the last member of our list, which depends on the free ports.
-    assert!(error.contains(gist), "{error}");
-    let odd = |peer: &FakePeer| members(peer).replace("http://localhost:2380", "nonsense");
-    let error = text(join(&running_member(odd, "3.5.0"), &[]));
+    // The rest of the message names the last listed member, which depends on the assigned port.
+    assert!(error.contains(expected_fragment), "{error}");
+}
+
+#[test]
+fn join_rejects_cluster_with_invalid_peer_url() {
+    let list_invalid_url =
+        |peer: &FakePeer| members(peer).replace("http://localhost:2380", "nonsense");
+    let error = error_message(join(&start_member(list_invalid_url, "3.5.0"), &[]));
     assert!(error.ends_with("failed to parse string to URL: \"nonsense\""), "{error}");
-    let twins = |peer: &FakePeer| members(peer).replace("http://localhost:2380", &peer.url());
-    let error = text(join(&running_member(twins, "3.5.0"), &[]));
+}
+
+#[test]
+fn join_rejects_cluster_with_duplicate_peer_urls() {
+    let list_duplicate_urls =
+        |peer: &FakePeer| members(peer).replace("http://localhost:2380", &peer.url());
+    let error = error_message(join(&start_member(list_duplicate_urls, "3.5.0"), &[]));
     assert!(error.ends_with("two members of the cluster have the same peer URLs"), "{error}");
 }
 
 #[test]
-fn the_cluster_has_to_be_of_a_version_that_we_speak() {
-    for (version, fits) in
+fn join_requires_supported_cluster_version() {
+    for (version, is_joinable) in
         [("3.7.0", true), ("3.8.0", false), ("3.4.0", false), ("not_decided", false)]
     {
-        let joined = join(&running_member(members, version), &[]);
-        match fits {
-            true => assert!(joined.is_ok(), "{version}: {joined:?}"),
-            false => assert_eq!(text(joined), "incompatible with current running cluster"),
+        let result = join(&start_member(members, version), &[]);
+        if is_joinable {
+            assert!(result.is_ok(), "{version}: {result:?}");
+        } else {
+            assert_eq!(error_message(result), "incompatible with current running cluster");
         }
     }
-    // During a downgrade, a member joins only a cluster one minor above it.
-    for (version, fits) in [("3.7.0", false), ("3.8.0", true)] {
+}
+
+#[test]
+fn join_during_downgrade_requires_cluster_one_minor_version_ahead() {
+    for (version, is_joinable) in [("3.7.0", false), ("3.8.0", true)] {
         let peer = FakePeer::start();
         peer.set_members("1", &members(&peer));
         peer.on("GET /version", ok(&format!("{{\"etcdcluster\":\"{version}\"}}")));
         peer.on("GET /downgrade/enabled", ok("true"));
-        assert_eq!(join(&peer, &[]).is_ok(), fits, "{version}");
+        assert_eq!(join(&peer, &[]).is_ok(), is_joinable, "{version}");
     }
-    // A member without `/downgrade/enabled` has no downgrade in progress. A member without a
-    // version does not count.
-    let peer = FakePeer::start();
-    peer.set_members("1", &members(&peer)).on("GET /version", ok("{\"etcdcluster\":\"3.5.0\"}"));
-    assert!(join(&peer, &[]).is_ok());
-    let peer = FakePeer::start();
-    peer.set_members("1", &members(&peer));
-    assert_eq!(text(join(&peer, &[])), "incompatible with current running cluster");
 }
 
 #[test]
-fn other_rules() {
-    let learners =
+fn join_assumes_no_downgrade_if_peer_lacks_downgrade_endpoint() {
+    let peer = FakePeer::start();
+    peer.set_members("1", &members(&peer)).on("GET /version", ok("{\"etcdcluster\":\"3.5.0\"}"));
+    assert!(join(&peer, &[]).is_ok());
+}
+
+#[test]
+fn join_fails_if_no_peer_reports_cluster_version() {
+    let peer = FakePeer::start();
+    peer.set_members("1", &members(&peer));
+    assert_eq!(error_message(join(&peer, &[])), "incompatible with current running cluster");
+}
+
+#[test]
+fn join_enforces_max_learners() {
+    let list_with_learner =
         |peer: &FakePeer| members(peer).replace("\"id\":2", "\"id\":2,\"isLearner\":true");
-    assert!(join(&running_member(learners, "3.5.0"), &[]).is_ok());
+    assert!(join(&start_member(list_with_learner, "3.5.0"), &[]).is_ok());
     assert_eq!(
-        text(join(&running_member(learners, "3.5.0"), &["--max-learners=0"])),
+        error_message(join(&start_member(list_with_learner, "3.5.0"), &["--max-learners=0"])),
         "membership: too many learner members in cluster"
     );
-    let existing = "--initial-cluster-state=existing";
+}
+
+#[test]
+fn join_rejects_discovery_flags() {
+    let state_flag = "--initial-cluster-state=existing";
     assert_eq!(
         bootstrap_error(
-            &[existing, "--discovery-endpoints=h:1", "--discovery-token=t"],
+            &[state_flag, "--discovery-endpoints=h:1", "--discovery-token=t"],
             FakeResolver::default()
         ),
         "discovery URL should not be set when joining existing initial cluster"
     );
     assert_eq!(
-        bootstrap_error(&[existing, "--discovery=http://h:1/t"], FakeResolver::default()),
+        bootstrap_error(&[state_flag, "--discovery=http://h:1/t"], FakeResolver::default()),
         "discovery URL should not be set when joining existing initial cluster"
     );
+}
+
+#[test]
+fn join_rejects_invalid_initial_cluster() {
+    let state_flag = "--initial-cluster-state=existing";
     assert_eq!(
-        bootstrap_error(&[existing, "--initial-cluster=a=http://a:1"], FakeResolver::default()),
+        bootstrap_error(&[state_flag, "--initial-cluster=a=http://a:1"], FakeResolver::default()),
         "couldn't find local name \"default\" in the initial cluster configuration"
     );
     assert_eq!(
         bootstrap_error(
-            &[existing, "--initial-cluster=default=http://a:1,b=http://a:1"],
+            &[state_flag, "--initial-cluster=default=http://a:1,b=http://a:1"],
             FakeResolver::default()
         ),
         "initial cluster b=http://a:1,default=http://a:1 has duplicate url"
     );
     // A list with only this member leaves no member to query.
     assert_eq!(
-        bootstrap_error(&[existing], FakeResolver::default()),
+        bootstrap_error(&[state_flag], FakeResolver::default()),
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
          the given URLs"
     );

@@ -1,34 +1,37 @@
-//! `--initial-cluster` of a new cluster, and `--discovery-srv`.
+//! Tests for creating a cluster from `--initial-cluster` or `--discovery-srv`.
 
 use mainstay_member_runtime::Bootstrap;
 
-use super::{bootstrap, bootstrap_error, initial_members};
+use super::{bootstrap, bootstrap_error, initial_members, strip_ids_and_sort};
 use crate::fakes::{FakePeer, FakeResolver};
 
 #[test]
-fn a_cluster_is_founded_with_the_identities_of_etcd() {
-    // The ids are from three members of etcd 3.5.16 with these flags and token "t1".
+fn new_cluster_contains_listed_members_sorted_by_id() {
     let args = [
         "--name=m2",
         "--initial-cluster-token=t1",
         "--initial-advertise-peer-urls=http://127.0.0.1:1",
         "--initial-cluster=m1=http://127.0.0.1:3,m2=http://127.0.0.1:1,m3=http://127.0.0.1:2",
     ];
-    let mut ids = initial_members(&args, FakeResolver::default());
-    assert_eq!(ids.len(), 3);
-    ids.iter_mut().for_each(|member| *member = member.split_once(' ').expect("id").1.to_owned());
-    ids.sort();
-    assert_eq!(ids, ["m1 http://127.0.0.1:3", "m2 http://127.0.0.1:1", "m3 http://127.0.0.1:2"]);
-    let Ok(Bootstrap::New { me, members }) = bootstrap(&args, FakeResolver::default()) else {
-        panic!("new")
+
+    let members = initial_members(&args, FakeResolver::default());
+    assert_eq!(members.len(), 3);
+    assert_eq!(
+        strip_ids_and_sort(&members),
+        ["m1 http://127.0.0.1:3", "m2 http://127.0.0.1:1", "m3 http://127.0.0.1:2"]
+    );
+
+    let Ok(Bootstrap::New { me: local_id, members }) = bootstrap(&args, FakeResolver::default())
+    else {
+        panic!("expected a new cluster")
     };
-    assert!(members.iter().any(|member| member.id == me && member.name == "m2"));
+    assert!(members.iter().any(|member| member.id == local_id && member.name == "m2"));
     assert!(members.is_sorted_by_key(|member| member.id));
 }
 
 #[test]
-fn every_fault_of_a_list_has_etcds_text() {
-    for (flags, text) in [
+fn invalid_initial_cluster_errors_match_upstream() {
+    for (flags, expected_error) in [
         (
             "--initial-cluster=b=http://a:1",
             "couldn't find local name \"default\" in the initial cluster configuration",
@@ -59,7 +62,7 @@ fn every_fault_of_a_list_has_etcds_text() {
             "--initial-advertise-peer-urls has http://b:1 but missing from \
              --initial-cluster=default=http://a:1,default=http://b:1",
         ),
-        // A repeated URL counts twice, and etcd cannot name the missing one.
+        // A repeated URL makes the lengths differ, although neither list lacks a URL.
         (
             "--initial-advertise-peer-urls=http://a:1 \
              --initial-cluster=default=http://a:1,default=http://a:1",
@@ -72,22 +75,23 @@ fn every_fault_of_a_list_has_etcds_text() {
         ),
     ] {
         let flags: Vec<&str> = flags.split_whitespace().collect();
-        assert_eq!(bootstrap_error(&flags, FakeResolver::default()), text, "{flags:?}");
+        assert_eq!(bootstrap_error(&flags, FakeResolver::default()), expected_error, "{flags:?}");
     }
 }
 
 /// URLs are compared by address (etcd's `URLStringsEqual`), but `localhost` is never resolved.
 #[test]
-fn a_name_in_the_list_is_as_good_as_its_address() {
-    let names = || {
+fn advertised_urls_match_listed_urls_by_resolved_address() {
+    let make_resolver = || {
         FakeResolver::default()
             .host("node-1.example", "10.0.0.1")
             .host("node-2.example", "10.0.0.2")
     };
-    for (advertised, listed, same) in [
+
+    for (advertised_urls, initial_cluster, is_match) in [
         ("http://10.0.0.1:1", "m=http://node-1.example:1", true),
         ("http://node-1.example:1", "m=http://10.0.0.1:1", true),
-        // The URLs sort differently by text than by address.
+        // Resolving the hostnames changes the sort order of these URLs.
         (
             "http://10.0.0.2:1,http://node-1.example:1",
             "m=http://10.0.0.1:1,m=http://node-2.example:1",
@@ -102,51 +106,62 @@ fn a_name_in_the_list_is_as_good_as_its_address() {
     ] {
         let flags = [
             "--name=m",
-            &format!("--initial-advertise-peer-urls={advertised}"),
-            &format!("--initial-cluster={listed}"),
+            &format!("--initial-advertise-peer-urls={advertised_urls}"),
+            &format!("--initial-cluster={initial_cluster}"),
         ];
-        let answer = bootstrap(&flags, names());
-        assert_eq!(answer.is_ok(), same, "{flags:?}: {answer:?}");
+        let result = bootstrap(&flags, make_resolver());
+        assert_eq!(result.is_ok(), is_match, "{flags:?}: {result:?}");
     }
 }
 
 #[test]
-fn a_name_may_become_known_late() {
+fn bootstrap_retries_until_hostname_resolves() {
     let flags = [
         "--name=m",
         "--initial-advertise-peer-urls=http://10.0.0.1:1",
         "--initial-cluster=m=http://node-1.example:1",
     ];
-    let names = FakeResolver::default().host("node-1.example", "10.0.0.1").late(3);
-    assert!(bootstrap(&flags, names).is_ok());
+    let resolver = FakeResolver::default().host("node-1.example", "10.0.0.1").late(3);
+    assert!(bootstrap(&flags, resolver).is_ok());
 }
 
 #[test]
-fn a_member_that_was_there_before_does_not_found_again() {
+fn new_cluster_rejects_already_bootstrapped_member() {
     let peer = FakePeer::start();
-    let list = format!("--initial-cluster=m1=http://localhost:2380,m2={}", peer.url());
-    let flags = ["--name=m1", &list];
-    // No other member replies, so the start is allowed.
-    let ids = initial_members(&flags, FakeResolver::default());
-    let me = ids.iter().find(|id| id.contains(" m1 ")).expect("listed");
-    let me = me.split(' ').next().expect("its id");
-    let id = u64::from_str_radix(me, 16).expect("hex");
+    let cluster_flag = format!("--initial-cluster=m1=http://localhost:2380,m2={}", peer.url());
+    let flags = ["--name=m1", &cluster_flag];
+
+    // The peer serves no member list yet, so the bootstrap succeeds.
+    let members = initial_members(&flags, FakeResolver::default());
+    let local_member = members.iter().find(|member| member.contains(" m1 ")).expect("m1 is listed");
+    let hex_id = local_member.split(' ').next().expect("starts with an ID");
+    let id = u64::from_str_radix(hex_id, 16).expect("the ID is hexadecimal");
+
     // A member without client URLs was added but has never run.
     peer.set_members("1", &format!("[{{\"id\":{id},\"peerURLs\":[\"http://localhost:2380\"]}}]"));
     assert!(bootstrap(&flags, FakeResolver::default()).is_ok());
+
+    // Client URLs show that the member has run before.
     peer.set_members(
         "1",
         &format!("[{{\"id\":{id},\"name\":\"m1\",\"clientURLs\":[\"http://c:1\"]}}]"),
     );
-    assert!(bootstrap(&flags, FakeResolver::default()).is_ok(), "the first answer once more");
+    assert!(
+        bootstrap(&flags, FakeResolver::default()).is_ok(),
+        "the previous response is still first in the queue"
+    );
     assert_eq!(
         bootstrap_error(&flags, FakeResolver::default()),
-        format!("member {me} has already been bootstrapped")
+        format!("member {hex_id} has already been bootstrapped")
     );
-    assert!(peer.requests().iter().all(|asked| asked == "GET /members"), "{:?}", peer.requests());
+    assert!(
+        peer.requests().iter().all(|request| request == "GET /members"),
+        "{:?}",
+        peer.requests()
+    );
 }
 
-fn dns() -> FakeResolver {
+fn three_host_resolver() -> FakeResolver {
     FakeResolver::default()
         .host("m1.example.com", "10.0.0.1")
         .host("m2.example.com", "10.0.0.2")
@@ -154,71 +169,97 @@ fn dns() -> FakeResolver {
 }
 
 #[test]
-fn members_come_from_dns() {
+fn srv_discovery_builds_member_list_from_records() {
     let flags = [
         "--name=own",
         "--discovery-srv=example.com",
         "--initial-advertise-peer-urls=http://m2.example.com:2380",
     ];
     let records = [("m1.example.com.", 2380), ("m2.example.com.", 2380), ("m3.example.com.", 2380)];
-    let mut members = initial_members(&flags, dns().service("etcd-server", &records));
-    members
-        .iter_mut()
-        .for_each(|member| *member = member.split_once(' ').expect("id").1.to_owned());
-    members.sort();
+
+    let members = initial_members(&flags, three_host_resolver().service("etcd-server", &records));
     assert_eq!(
-        members,
+        strip_ids_and_sort(&members),
         [
             "0 http://m1.example.com:2380",
             "1 http://m3.example.com:2380",
             "own http://m2.example.com:2380"
         ]
     );
-    let named = [&flags[..], &["--discovery-srv-name=a"]].concat();
-    assert_eq!(initial_members(&named, dns().service("etcd-server-a", &records)).len(), 3);
-    // The flag advertises an address, and the record has a name.
-    let by_address = ["--name=own", flags[1], "--initial-advertise-peer-urls=http://10.0.0.2:2380"];
-    assert_eq!(initial_members(&by_address, dns().service("etcd-server", &records)).len(), 3);
+
+    let flags_with_suffix = [&flags[..], &["--discovery-srv-name=a"]].concat();
+    assert_eq!(
+        initial_members(
+            &flags_with_suffix,
+            three_host_resolver().service("etcd-server-a", &records)
+        )
+        .len(),
+        3
+    );
+
+    // The member advertises an IP address, while its SRV record has a hostname.
+    let flags_with_ip =
+        ["--name=own", flags[1], "--initial-advertise-peer-urls=http://10.0.0.2:2380"];
+    assert_eq!(
+        initial_members(&flags_with_ip, three_host_resolver().service("etcd-server", &records))
+            .len(),
+        3
+    );
 }
 
 #[test]
-fn every_fault_of_dns_has_etcds_text() {
+fn srv_discovery_errors_match_upstream() {
     let flags = [
         "--name=own",
         "--discovery-srv=example.com",
         "--initial-advertise-peer-urls=http://m2.example.com:2380",
     ];
-    let about = |kind: &str, why: &str| format!("error querying DNS SRV records for _{kind} {why}");
-    let none = |kind: &str| about(kind, &format!("lookup _{kind}._tcp.example.com: no such host"));
+    let format_query_error = |service: &str, cause: &str| {
+        format!("error querying DNS SRV records for _{service} {cause}")
+    };
+    let format_lookup_error = |service: &str| {
+        format_query_error(service, &format!("lookup _{service}._tcp.example.com: no such host"))
+    };
+
     assert_eq!(
-        bootstrap_error(&flags, dns()),
+        bootstrap_error(&flags, three_host_resolver()),
         format!(
             "error setting up initial cluster: {}\n{}",
-            none("etcd-server-ssl"),
-            none("etcd-server")
+            format_lookup_error("etcd-server-ssl"),
+            format_lookup_error("etcd-server")
         )
     );
-    let nobody = dns().service("etcd-server", &[("nobody.example.com.", 1)]);
+
+    let dns_with_unknown_host =
+        three_host_resolver().service("etcd-server", &[("nobody.example.com.", 1)]);
     assert!(
-        bootstrap_error(&flags, nobody)
-            .ends_with(&about("etcd-server", "lookup nobody.example.com.: no such host"))
+        bootstrap_error(&flags, dns_with_unknown_host).ends_with(&format_query_error(
+            "etcd-server",
+            "lookup nobody.example.com.: no such host"
+        ))
     );
-    let others = dns().service("etcd-server", &[("m1.example.com.", 2380)]);
+
+    let dns_without_local_member =
+        three_host_resolver().service("etcd-server", &[("m1.example.com.", 2380)]);
     assert_eq!(
-        bootstrap_error(&flags, others),
+        bootstrap_error(&flags, dns_without_local_member),
         "error setting up initial cluster: cannot find local etcd member \"own\" in SRV records"
     );
-    let tls = dns().service("etcd-server-ssl", &[("m2.example.com.", 2380)]);
-    assert!(bootstrap_error(&flags, tls).starts_with(&format!(
+
+    let dns_with_wrong_scheme =
+        three_host_resolver().service("etcd-server-ssl", &[("m2.example.com.", 2380)]);
+    assert!(bootstrap_error(&flags, dns_with_wrong_scheme).starts_with(&format!(
         "error setting up initial cluster: {}",
-        about(
+        format_query_error(
             "etcd-server-ssl",
             "bootstrap at https://m2.example.com:2380 from DNS for etcd-server-ssl has scheme \
              mismatch with expected peer http://m2.example.com:2380"
         )
     )));
-    let lost = ["--name=own", flags[1], "--initial-advertise-peer-urls=http://lost.example.com:1"];
-    let lost = bootstrap_error(&lost, dns());
-    let why = "lookup lost.example.com: no such host";
-    assert_eq!(lost, format!("error setting up initial cluster: {why}\n{why}"));
+
+    // The advertised host does not resolve, which fails the lookup of both services.
+    let flags = ["--name=own", flags[1], "--initial-advertise-peer-urls=http://lost.example.com:1"];
+    let error = bootstrap_error(&flags, three_host_resolver());
+    let cause = "lookup lost.example.com: no such host";
+    assert_eq!(error, format!("error setting up initial cluster: {cause}\n{cause}"));
 }

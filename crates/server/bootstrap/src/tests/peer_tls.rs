@@ -1,0 +1,215 @@
+//! Tests for bootstrapping with TLS between peers.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use rustls_pki_types::PrivateKeyDer;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::bootstrap;
+use crate::fakes::FakeResolver;
+
+type Issuer = CertifiedIssuer<'static, KeyPair>;
+
+/// A certificate authority whose files are in a temporary directory that is removed on drop.
+struct TestCa {
+    directory: PathBuf,
+    issuer: Issuer,
+}
+
+impl TestCa {
+    fn new(name: &str) -> TestCa {
+        let directory = mainstay_testing::temp_path(name);
+        std::fs::create_dir_all(&directory).expect("create the directory");
+
+        let mut params = CertificateParams::new(Vec::new()).expect("a CA needs no names");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().expect("generate a key");
+        let issuer = CertifiedIssuer::self_signed(params, key).expect("sign the CA certificate");
+        std::fs::write(directory.join("ca.pem"), issuer.pem()).expect("write the CA certificate");
+        TestCa { directory, issuer }
+    }
+
+    /// Issues a certificate for 127.0.0.1, and saves it as `NAME.pem` and `NAME-key.pem`.
+    fn issue_certificate(&self, name: &str) -> (rcgen::Certificate, KeyPair) {
+        let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("valid name");
+        let key = KeyPair::generate().expect("generate a key");
+        let cert = params.signed_by(&key, &self.issuer).expect("sign the certificate");
+
+        std::fs::write(self.file_path(&format!("{name}.pem")), cert.pem())
+            .expect("write the certificate");
+        std::fs::write(self.file_path(&format!("{name}-key.pem")), key.serialize_pem())
+            .expect("write the key");
+        (cert, key)
+    }
+
+    fn file_path(&self, file: &str) -> PathBuf {
+        self.directory.join(file)
+    }
+}
+
+impl Drop for TestCa {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.directory);
+    }
+}
+
+/// Starts a fake member that requires a client certificate. It lists itself and the joining member.
+fn start_tls_member(ca: &TestCa) -> SocketAddr {
+    let (cert, key) = ca.issue_certificate("server");
+    let mut roots = RootCertStore::empty();
+    roots.add(ca.issuer.der().clone()).expect("valid CA certificate");
+    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build().expect("valid roots");
+    let key = PrivateKeyDer::try_from(key.serialize_der()).expect("valid key");
+    let config = ServerConfig::builder()
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(vec![cert.der().clone()], key)
+        .expect("the key matches the certificate");
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("listener is bound");
+    listener.set_nonblocking(true).expect("enable non-blocking mode");
+    let members_json = format!(
+        "[{{\"id\":1,\"peerURLs\":[\"https://{address}\"],\"name\":\"m1\"}},\
+         {{\"id\":2,\"peerURLs\":[\"https://localhost:2380\"]}}]"
+    );
+
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime").block_on(async move {
+            let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
+            while let Ok((socket, _)) = listener.accept().await {
+                let Ok(mut stream) = acceptor.accept(socket).await else { continue };
+                let mut buffer = [0; 1024];
+                let len = stream.read(&mut buffer).await.unwrap_or(0);
+                let body = match &buffer[..len] {
+                    request if request.starts_with(b"GET /members ") => members_json.as_str(),
+                    request if request.starts_with(b"GET /version ") => {
+                        "{\"etcdcluster\":\"3.5.0\"}"
+                    }
+                    _ => "false",
+                };
+
+                let response_head = format!(
+                    "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 9\r\nContent-Length: {}\r\n\r\n",
+                    body.len()
+                );
+                let _ = stream.write_all(format!("{response_head}{body}").as_bytes()).await;
+                let _ = stream.shutdown().await;
+            }
+        });
+    });
+    address
+}
+
+fn format_path_flag(flag: &str, path: &Path) -> String {
+    format!("--{flag}={}", path.display())
+}
+
+#[test]
+fn join_with_mutual_tls_requires_trusted_certificates() {
+    let ca = TestCa::new("mutual");
+    let address = start_tls_member(&ca);
+    ca.issue_certificate("own");
+    ca.issue_certificate("calling");
+
+    let base_flags = [
+        "--name=me".to_owned(),
+        "--initial-cluster-state=existing".to_owned(),
+        "--initial-advertise-peer-urls=https://localhost:2380".to_owned(),
+        format!("--initial-cluster=m1=https://{address},me=https://localhost:2380"),
+    ];
+    let join = |extra_flags: &[String]| {
+        let flags: Vec<&str> = base_flags.iter().chain(extra_flags).map(String::as_str).collect();
+        bootstrap(&flags, FakeResolver::default())
+    };
+
+    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca.file_path("ca.pem"));
+    let peer_cert_flags = [
+        format_path_flag("peer-cert-file", &ca.file_path("own.pem")),
+        format_path_flag("peer-key-file", &ca.file_path("own-key.pem")),
+    ];
+    let client_cert_flags = [
+        format_path_flag("peer-client-cert-file", &ca.file_path("calling.pem")),
+        format_path_flag("peer-client-key-file", &ca.file_path("calling-key.pem")),
+    ];
+
+    // Either the peer certificate or a separate client certificate authenticates the member.
+    assert!(join(&[std::slice::from_ref(&ca_flag), &peer_cert_flags[..]].concat()).is_ok());
+    assert!(join(&[std::slice::from_ref(&ca_flag), &client_cert_flags[..]].concat()).is_ok());
+
+    let other_cn_flag = "--peer-cert-allowed-cn=other".to_owned();
+    assert!(
+        join(&[&[ca_flag.clone(), other_cn_flag], &peer_cert_flags[..]].concat()).is_err(),
+        "name is not allowed"
+    );
+
+    // Joining fails without a client certificate, or if the server's CA is not trusted.
+    assert!(join(&[ca_flag]).is_err());
+    assert!(join(&peer_cert_flags).is_err());
+
+    let unrelated_ca = TestCa::new("stranger");
+    let unrelated_ca_flag =
+        format_path_flag("peer-trusted-ca-file", &unrelated_ca.file_path("ca.pem"));
+    assert!(join(&[&[unrelated_ca_flag], &peer_cert_flags[..]].concat()).is_err());
+}
+
+#[test]
+fn missing_peer_ca_file_error_contains_path() {
+    let config = crate::fakes::config(&["--peer-trusted-ca-file=/nowhere/ca.pem"]);
+    let result = crate::bootstrapper::Bootstrapper::new(
+        &config,
+        FakeResolver::default(),
+        crate::fakes::short_timeouts(),
+    );
+    let error = result.map(|_| ()).expect_err("the CA file is missing").to_string();
+    assert!(error.starts_with("/nowhere/ca.pem: "), "{error}");
+}
+
+/// Tries to join a cluster through SRV discovery, and returns the SNI of the first TLS handshake.
+fn capture_tls_server_name(extra_flags: &[&str]) -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = listener.local_addr().expect("listener is bound").port();
+    let peer_thread = std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept().expect("a connection");
+        let mut acceptor = rustls::server::Acceptor::default();
+        while acceptor.read_tls(&mut socket).expect("readable") > 0 {
+            if let Ok(Some(handshake)) = acceptor.accept() {
+                return handshake.client_hello().server_name().map(str::to_owned);
+            }
+        }
+        None
+    });
+
+    let resolver = FakeResolver::default()
+        .host("localhost", "127.0.0.1")
+        .service("etcd-server-ssl", &[("localhost.", port), ("localhost.", 1)]);
+    let flags = [
+        "--name=me",
+        "--discovery-srv=example.com",
+        "--initial-cluster-state=existing",
+        "--initial-advertise-peer-urls=https://localhost:1",
+        // The dial timeout is derived from the election timeout.
+        "--election-timeout=50000",
+    ];
+    bootstrap(&[&flags, extra_flags].concat(), resolver)
+        .expect_err("the peer closes the connection");
+
+    // Unblocks the thread if the bootstrap never connected.
+    drop(std::net::TcpStream::connect(("127.0.0.1", port)));
+    peer_thread.join().expect("no panic").expect("a handshake with a server name")
+}
+
+#[test]
+fn srv_discovery_uses_domain_as_server_name_unless_ca_is_configured() {
+    assert_eq!(capture_tls_server_name(&[]), "example.com");
+
+    let ca = TestCa::new("discovery");
+    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca.file_path("ca.pem"));
+    assert_eq!(capture_tls_server_name(&[&ca_flag]), "localhost");
+}
