@@ -2,8 +2,8 @@
 
 use crate::{Invalid, Notice};
 
-/// All supported suites of TLS 1.2. They have forward secrecy and authenticated encryption.
-const SUPPORTED: [&str; 6] = [
+/// The supported TLS 1.2 suites, all with forward secrecy and authenticated encryption.
+const SUPPORTED_SUITES: [&str; 6] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
@@ -12,13 +12,13 @@ const SUPPORTED: [&str; 6] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Suites of TLS 1.3. As in Go, they may be listed, but TLS 1.3 always uses all of them.
+/// TLS 1.3 suites. As in Go, they may be listed, but all of them are always enabled.
 const TLS13_SUITES: [&str; 3] =
     ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
 /// Suites that only Go supports. They lack forward secrecy, or use ciphers that are broken or hard
 /// to use safely.
-const WEAK: [&str; 16] = [
+const WEAK_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
@@ -37,50 +37,55 @@ const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// Returns the supported TLS 1.2 suites in the list of `flag`, by IANA's names. Weak suites are
-/// left out with a warning, because such lists are copied from release to release.
+/// Returns the IANA names of the supported TLS 1.2 suites in `names`. Messages refer to `flag`.
+///
+/// Weak suites are skipped with a warning instead of being rejected, because users carry such lists
+/// over from release to release.
 ///
 /// # Errors
-/// Go does not know a name (the error text is etcd's), or the list has no supported suite.
+/// Fails with etcd's message if Go does not know a name. Also fails if all listed suites are weak.
+// RENAME tls12_suites=select_tls12_suites
 pub fn tls12_suites(
     flag: &str,
     names: &[String],
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<String>, Invalid> {
     let mut suites: Vec<String> = Vec::new();
-    let mut left_out: Vec<&str> = Vec::new();
+    let mut weak_suites: Vec<&str> = Vec::new();
     let mut has_tls13 = false;
     for name in names {
-        // etcd accepts these two names without `_SHA256` too.
-        let full = match name.strip_suffix("_CHACHA20_POLY1305") {
+        // etcd also accepts the two ChaCha20 suites without the `_SHA256` suffix.
+        let full_name = match name.strip_suffix("_CHACHA20_POLY1305") {
             Some(_) => format!("{name}_SHA256"),
             None => name.clone(),
         };
-        if SUPPORTED.contains(&full.as_str()) {
-            if !suites.contains(&full) {
-                suites.push(full);
+        if SUPPORTED_SUITES.contains(&full_name.as_str()) {
+            if !suites.contains(&full_name) {
+                suites.push(full_name);
             }
-        } else if WEAK.contains(&name.as_str()) {
-            left_out.push(name);
+        } else if WEAK_SUITES.contains(&name.as_str()) {
+            weak_suites.push(name);
         } else if TLS13_SUITES.contains(&name.as_str()) {
             has_tls13 = true;
         } else {
             return Err(Invalid(format!("unexpected TLS cipher suite {name:?}")));
         }
     }
-    if left_out.is_empty() {
+
+    if weak_suites.is_empty() {
         return Ok(suites);
     }
-    let left_out = left_out.join(",");
+
+    let weak_list = weak_suites.join(",");
     if suites.is_empty() && !has_tls13 {
         return Err(Invalid(format!(
             "--{flag} lists only unsupported cipher suites, which lack forward secrecy or \
-             authenticated encryption ({left_out}); add one of {}",
-            SUPPORTED.join(", ")
+             authenticated encryption ({weak_list}); add one of {}",
+            SUPPORTED_SUITES.join(", ")
         )));
     }
     notices.push(Notice::warn(format!(
-        "--{flag}: ignoring {left_out}, which lack forward secrecy or authenticated encryption; \
+        "--{flag}: ignoring {weak_list}, which lack forward secrecy or authenticated encryption; \
          clients use the other suites in the list"
     )));
     Ok(suites)
@@ -90,7 +95,7 @@ pub fn tls12_suites(
 mod tests {
     use super::*;
 
-    fn read(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), Invalid> {
+    fn parse_suites(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), Invalid> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut notices = Vec::new();
         let suites = tls12_suites("cipher-suites", &names, &mut notices)?;
@@ -98,27 +103,47 @@ mod tests {
     }
 
     #[test]
-    fn every_name_that_go_knows_is_taken_or_left_out_with_a_warning() {
-        for name in SUPPORTED {
-            assert_eq!(read(&[name, name]), Ok((vec![name.to_owned()], vec![])));
+    fn supported_cipher_suites_are_accepted_and_deduplicated() {
+        for name in SUPPORTED_SUITES {
+            assert_eq!(parse_suites(&[name, name]), Ok((vec![name.to_owned()], vec![])));
         }
-        assert_eq!(read(&TLS13_SUITES), Ok((vec![], vec![])));
-        for name in WEAK {
-            let (suites, notices) = read(&[name, SUPPORTED[0]]).expect("the other suite is enough");
-            assert_eq!(suites, [SUPPORTED[0]]);
-            let [Notice::Warn(text)] = &notices[..] else { panic!("{notices:?}") };
-            assert!(text.contains(&format!("ignoring {name},")), "{text}");
-            assert_eq!(read(&[name, TLS13_SUITES[0]]).map(|(suites, _)| suites), Ok(vec![]));
-            let why = read(&[name]).expect_err("no suite is left").to_string();
-            assert!(why.contains("only unsupported cipher suites"), "{why}");
+        assert_eq!(parse_suites(&TLS13_SUITES), Ok((vec![], vec![])));
+    }
+
+    #[test]
+    fn weak_cipher_suite_is_skipped_unless_no_other_remains() {
+        for name in WEAK_SUITES {
+            let (suites, notices) =
+                parse_suites(&[name, SUPPORTED_SUITES[0]]).expect("the other suite is enough");
+            assert_eq!(suites, [SUPPORTED_SUITES[0]]);
+            let [Notice::Warn(warning)] = &notices[..] else { panic!("{notices:?}") };
+            assert!(warning.contains(&format!("ignoring {name},")), "{warning}");
+
+            assert_eq!(
+                parse_suites(&[name, TLS13_SUITES[0]]).map(|(suites, _)| suites),
+                Ok(vec![])
+            );
+            let error = parse_suites(&[name]).expect_err("no suite is left").to_string();
+            assert!(error.contains("only unsupported cipher suites"), "{error}");
         }
-        for kind in ["RSA", "ECDSA"] {
-            let short = format!("TLS_ECDHE_{kind}_WITH_CHACHA20_POLY1305");
-            assert_eq!(read(&[&short]), Ok((vec![format!("{short}_SHA256")], vec![])));
+    }
+
+    #[test]
+    fn chacha20_suites_are_accepted_without_sha256_suffix() {
+        for key_type in ["RSA", "ECDSA"] {
+            let short_name = format!("TLS_ECDHE_{key_type}_WITH_CHACHA20_POLY1305");
+            assert_eq!(
+                parse_suites(&[&short_name]),
+                Ok((vec![format!("{short_name}_SHA256")], vec![]))
+            );
         }
+    }
+
+    #[test]
+    fn unknown_cipher_suite_is_rejected() {
         for name in ["", "tls_aes_128_gcm_sha256", "TLS_RSA_WITH_CHACHA20_POLY1305", "AES128-SHA"] {
             assert_eq!(
-                read(&[name]),
+                parse_suites(&[name]),
                 Err(Invalid(format!("unexpected TLS cipher suite {name:?}")))
             );
         }

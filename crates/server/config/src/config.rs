@@ -1,4 +1,6 @@
 //! The typed configuration of a member.
+//!
+//! The transcripts in `testdata/` contain the `Debug` output of these types, including field names.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,7 +10,8 @@ use mainstay_types::{TlsVersion, Version};
 
 use crate::{Gates, Url};
 
-/// The complete, validated configuration. Zeros that etcd replaces are already replaced.
+/// The complete, validated configuration. Where etcd treats zero as "use the default", the default
+/// has already been filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Name of this member.
@@ -40,10 +43,10 @@ pub struct Config {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Client URLs published to the cluster.
     pub advertise_client_urls: Vec<Url>,
-    /// Initial members as `name=url,...`. Used only by a member without a log. Empty if discovery
+    /// Initial members as `name=url,...`. Used only if the member has no WAL. Empty if discovery
     /// provides the members.
     pub initial_cluster: String,
-    /// Whether a member without a log bootstraps a cluster or joins one.
+    /// Whether a member without a WAL creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
     /// The v3 discovery service.
     pub discovery: DiscoveryConfig,
@@ -55,14 +58,15 @@ pub struct Config {
     pub discovery_srv: String,
     /// Suffix of the service names in SRV queries.
     pub discovery_srv_name: String,
-    /// Whether a member with a log becomes the only member of its cluster.
+    /// Whether to turn the existing data into a new single-member cluster.
     pub force_new_cluster: bool,
-    /// Token that is part of the hash for cluster and member ids.
+    /// Token that is hashed into the cluster and member IDs.
     pub initial_cluster_token: String,
-    /// Cluster version at bootstrap (not in etcd, default 3.7).
+    /// Cluster version at bootstrap (Mainstay only, default 3.7).
     pub initial_cluster_version: Version,
-    /// Whether the cluster version stays until an operator raises it (not in etcd, default true).
-    /// Otherwise the leader raises it to the highest version that all members support, as in etcd.
+    /// Whether the cluster version is held until an operator raises it (Mainstay only, default
+    /// true). Otherwise the leader raises it to the highest version that all members support, as
+    /// in etcd.
     pub hold_cluster_version: bool,
     /// Read timeout for connections between members, at least 5 s.
     pub peer_read_timeout: Duration,
@@ -72,23 +76,23 @@ pub struct Config {
     pub max_snapshots: u64,
     /// Number of WAL files to keep. 0 keeps all.
     pub max_wals: u64,
-    /// Settings of the database.
+    /// Database quota and commit settings.
     pub backend: BackendConfig,
-    /// Maximum number of operations in one list of a transaction.
+    /// Maximum length of each of a transaction's compare, success and failure lists.
     pub max_txn_ops: u64,
-    /// Maximum size of a proposed request.
+    /// Maximum size of a proposed request, in bytes.
     pub max_request_bytes: u64,
     /// Maximum number of HTTP/2 streams per client connection.
     pub max_concurrent_streams: u32,
     /// Keepalive settings of client connections.
     pub keepalive: KeepaliveConfig,
-    /// Settings that concern the operating system.
+    /// Resource limits and operating system options.
     pub system: SystemConfig,
     /// Whether the JSON gateway is served.
     pub enable_grpc_gateway: bool,
     /// Whether the v2 API is served.
     pub enable_v2: bool,
-    /// Feature gates.
+    /// Features enabled or disabled with `--feature-gates`.
     pub gates: Gates,
     /// Whether raft runs a pre-vote before an election.
     pub pre_vote: bool,
@@ -98,31 +102,32 @@ pub struct Config {
     pub max_learners: u64,
     /// Settings for the compaction of old revisions.
     pub compaction: CompactionConfig,
-    /// Interval of progress notifications for watchers.
+    /// Interval between progress notifications to watchers.
     pub watch_progress_notify_interval: Duration,
-    /// Interval of corruption checks with other members. Zero disables them.
+    /// Interval between corruption checks against other members. Zero disables them.
     pub corrupt_check_time: Duration,
-    /// Interval of comparisons of compaction hashes.
+    /// Interval at which compaction hashes are compared.
     pub compact_hash_check_time: Duration,
-    /// Interval of checks for a downgrade. Zero disables them.
+    /// Interval between downgrade status checks. Zero disables them.
     pub downgrade_check_time: Duration,
-    /// Whether this member accepts older members while authentication is on, which apply some
-    /// requests differently than 3.7.1 (not in etcd).
+    /// Whether older peers are allowed while authentication is enabled, although they apply some
+    /// requests differently from 3.7.1 (Mainstay only).
     pub old_members_with_auth: bool,
-    /// Whether a start repairs damaged or missing files from another member (not in etcd, default
-    /// true).
+    /// Whether damaged or missing files are repaired from another member at startup (Mainstay
+    /// only, default true).
     pub repair_from_peers: bool,
-    /// Longest time for which a leader keeps a write for its next round. Zero sends it at once.
+    /// Maximum time that a leader delays a write to batch it into the next replication round. Zero
+    /// sends each write immediately.
     pub max_round_interval: Duration,
-    /// The continuous backup, if there is one.
+    /// Continuous backup settings. `None` disables the archive.
     pub archive: Option<ArchiveConfig>,
-    /// Checks of the pages of the db.
+    /// Background verification of database pages.
     pub scrub: ScrubConfig,
-    /// Interval of lease checkpoints, at least 1 s. Used with the feature gate `LeaseCheckpoint`.
+    /// Interval between lease checkpoints, at least 1 s. Requires the `LeaseCheckpoint` gate.
     pub lease_checkpoint_interval: Duration,
-    /// Applying an entry is logged if it takes longer.
+    /// A warning is logged if applying an entry takes longer than this.
     pub warning_apply_duration: Duration,
-    /// Unary calls are logged if they take longer.
+    /// A warning is logged if a unary request takes longer than this.
     pub warning_unary_request_duration: Duration,
     /// TLS for client connections.
     pub client_tls: TlsFiles,
@@ -132,33 +137,33 @@ pub struct Config {
     pub self_signed_cert_validity: u64,
     /// Origins that browsers may send requests from. `*` allows all.
     pub cors: Vec<String>,
-    /// Host names that HTTP requests without TLS may use. `*` allows all. Never empty: an empty
-    /// text becomes a list with an empty name, which matches no host.
+    /// Hostnames that plain HTTP requests may use. `*` allows all. Never empty: an empty flag
+    /// value becomes a single empty name, which matches no host.
     pub host_whitelist: Vec<String>,
     /// Minimum TLS version for all connections.
     pub tls_min_version: TlsVersion,
     /// Maximum TLS version. `None` allows the newest.
     pub tls_max_version: Option<TlsVersion>,
-    /// Allowed suites for TLS 1.2, by IANA's names. `None` allows all supported suites. Suites of
-    /// TLS 1.3 cannot be chosen. A list with only those leaves none for TLS 1.2.
+    /// IANA names of the allowed TLS 1.2 suites. `None` allows all supported suites. TLS 1.3
+    /// suites are not configurable, so a flag that lists only those produces an empty list.
     pub cipher_suites: Option<Vec<String>>,
-    /// Settings for logins.
+    /// Password hashing and auth token settings.
     pub auth: AuthConfig,
-    /// Settings of the log.
+    /// Log level, format and destinations.
     pub log: LogConfig,
-    /// Settings of the audit log (not in etcd). `None` disables it.
+    /// Audit log settings (Mainstay only). `None` disables the audit log.
     pub audit: Option<AuditConfig>,
     /// Whether the durations of gRPC calls are exported as histograms.
     pub metrics_extensive: bool,
     /// Whether requests are counted by client and key.
     pub insight: bool,
-    /// A valid text for [`crate::PrefixQuota::parse_list`].
+    /// Value of `--prefix-quota`, already validated with [`crate::PrefixQuota::parse_list`].
     pub prefix_quota: String,
-    /// Whether `/debug/pprof/` is answered.
+    /// Whether `/debug/pprof/` is served.
     pub enable_pprof: bool,
-    /// The export of traces, if it is on.
+    /// Distributed tracing settings. `None` disables tracing.
     pub tracing: Option<TracingConfig>,
-    /// Whether no setting was configured. See [`crate::greeting`].
+    /// Whether the member was started without any settings. See [`crate::greeting`].
     pub all_defaults: bool,
 }
 
@@ -200,13 +205,13 @@ pub struct DiscoveryConfig {
     pub insecure_transport: bool,
     /// Whether the service's certificate is accepted without verification.
     pub insecure_skip_verify: bool,
-    /// Client certificate, PEM.
+    /// Path to the client certificate (PEM).
     pub cert: Option<PathBuf>,
-    /// Private key of the client certificate, PEM.
+    /// Path to the private key for `cert` (PEM).
     pub key: Option<PathBuf>,
-    /// CAs for the service's certificate, PEM.
+    /// Path to the CAs that verify the service's certificate (PEM).
     pub ca: Option<PathBuf>,
-    /// User name at the service. Empty for none.
+    /// User to authenticate as. Empty disables authentication.
     pub user: String,
     /// Password of the user.
     pub password: Password,
@@ -214,15 +219,17 @@ pub struct DiscoveryConfig {
 
 /// A password, which is hidden in debug output.
 #[derive(Clone, PartialEq, Eq)]
+// RENAME Password=RedactedPassword
 pub struct Password(String);
 
 impl Password {
     /// Wraps a password.
-    pub fn new(text: String) -> Password {
-        Password(text)
+    pub fn new(plaintext: String) -> Password {
+        Password(plaintext)
     }
 
     /// Returns the password in plain text.
+    // RENAME text=plaintext
     pub fn text(&self) -> &str {
         &self.0
     }
@@ -234,56 +241,56 @@ impl fmt::Debug for Password {
     }
 }
 
-/// Settings for the size of the database and its commits.
+/// Database quota and commit settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackendConfig {
-    /// Percentage of the quota below which this member clears its NOSPACE alarm, at most 95. 0
-    /// disables that (not in etcd).
+    /// Percentage of the quota below which this member disarms its NOSPACE alarm, at most 95
+    /// (Mainstay only). 0 disables automatic disarming.
     pub quota_auto_disarm_percent: u64,
-    /// MiB to reserve for a full disk, at most 1/16 of the disk. 0 disables the reserve (not in
-    /// etcd).
+    /// Space in MiB that is reserved for when the disk fills up, capped at 1/16 of the disk
+    /// (Mainstay only). 0 disables the reserve.
     pub disk_reserve_megabytes: u64,
-    /// The db is defragmented at startup if that frees at least this many MiB. 0 disables that.
+    /// Defragment the database at startup if this frees at least this many MiB. 0 means never.
     pub bootstrap_defrag_threshold_megabytes: u64,
     /// Maximum size of the database in bytes. `None` means no limit.
     pub quota_bytes: Option<u64>,
     /// Maximum time between commits.
     pub batch_interval: Duration,
-    /// The same flag, for a member with few but steady writes.
+    /// Maximum time between commits under a light, steady write load. Differs from
+    /// `batch_interval` only if `--backend-batch-interval` is 0.
     pub batch_interval_max: Duration,
     /// Maximum number of operations between commits.
     pub batch_limit: u64,
 }
 
-/// Settings that concern the operating system.
+/// Resource limits and operating system options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemConfig {
-    /// Other values for the limits that can turn a client away (not in etcd).
+    /// Overrides for the limits on clients, from `--limits` (Mainstay only).
     pub limits: mainstay_limits::Overrides,
-    /// Locks the process's memory, so that it is not swapped out.
+    /// Whether to lock the process's memory, so that it is not swapped out.
     pub memory_mlock: bool,
-    /// Lets other processes listen on the same ports.
+    /// Whether other processes may listen on the same ports (`SO_REUSEPORT`).
     pub reuse_port: bool,
-    /// Does not wait until written data is on disk.
+    /// Whether to skip `fsync`, which loses data if the machine crashes.
     pub no_fsync: bool,
 }
 
-/// Checks of the pages of the db against their checksums.
+/// Settings for verifying database pages against their checksums (Mainstay only).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubConfig {
-    /// Period in which every page of the db is checked once (not in etcd, default 24 h). Zero
-    /// disables the checks.
+    /// Every page is verified once per period (default 24 h). Zero disables the scrub.
     pub period: Duration,
-    /// Maximum rate of these checks in MB/s (not in etcd, default 16).
+    /// Maximum scrub rate in MB/s (default 16).
     pub rate_megabytes: u64,
 }
 
 /// Keepalive settings of client connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepaliveConfig {
-    /// Minimum time between a client's pings. Faster clients are disconnected.
+    /// Minimum time between a client's pings. Clients that ping more often are disconnected.
     pub min_time: Duration,
-    /// Interval of the server's pings. Zero disables them.
+    /// Interval between the server's pings. Zero disables them.
     pub interval: Duration,
     /// Timeout for the response to a ping. Zero means no timeout.
     pub timeout: Duration,
@@ -292,54 +299,55 @@ pub struct KeepaliveConfig {
 /// Settings for the compaction of old revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactionConfig {
-    /// Automatic compaction.
+    /// How much history automatic compaction retains.
     pub auto: AutoCompaction,
-    /// Number of revisions that are deleted in one step, at least 1.
+    /// Number of revisions deleted per batch, at least 1.
     pub batch_limit: u64,
-    /// Pause between two steps.
+    /// Pause between batches.
     pub sleep_interval: Duration,
 }
 
 /// TLS files for client connections, or for connections between members.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsFiles {
-    /// Certificate chain, PEM. Set if and only if the key is.
+    /// Path to the certificate chain (PEM). Set if and only if `key` is set.
     pub cert: Option<PathBuf>,
-    /// Private key, PEM.
+    /// Path to the private key for `cert` (PEM).
     pub key: Option<PathBuf>,
-    /// CAs for the certificates of clients, PEM.
+    /// Path to the CAs that verify client certificates (PEM).
     pub trusted_ca: Option<PathBuf>,
     /// Whether client certificates are required explicitly.
     pub cert_auth: bool,
-    /// Revocation list, DER or PEM.
+    /// Path to the certificate revocation list (DER or PEM).
     pub crl: Option<PathBuf>,
-    /// Whether this member makes a self-signed certificate, because none is configured. Members
-    /// then accept any certificate of each other.
+    /// Whether to generate a self-signed certificate because none is configured. Peers then do not
+    /// verify each other's certificates.
     pub auto: bool,
-    /// Certificate chain for outgoing connections, PEM, if it differs. Set if and only if its key
-    /// is. Only between members.
+    /// Path to a separate certificate chain for outgoing connections (PEM). Set if and only if
+    /// `client_key` is set. Peer TLS only.
     pub client_cert: Option<PathBuf>,
-    /// Private key for `client_cert`, PEM.
+    /// Path to the private key for `client_cert` (PEM).
     pub client_key: Option<PathBuf>,
-    /// Allowed common names of client certificates. Empty allows all. Only between members.
+    /// Allowed common names of client certificates. Empty allows all. Peer TLS only.
     pub allowed_cns: Vec<String>,
     /// Allowed host names of client certificates. Empty allows all. Never set together with
     /// [`TlsFiles::allowed_cns`].
     pub allowed_hostnames: Vec<String>,
-    /// Whether a client's address may differ from its certificate. Only between members.
+    /// Whether to skip checking a client's address against its certificate. Peer TLS only.
     pub skip_client_san_verification: bool,
 }
 
 impl TlsFiles {
-    /// Returns whether clients must have a certificate, explicitly or because CAs are
-    /// configured.
+    /// Returns whether clients must present a certificate. Configuring a trusted CA implies this.
+    // RENAME requires_caller_cert=requires_client_cert
     pub fn requires_caller_cert(&self) -> bool {
         self.cert_auth || self.trusted_ca.is_some()
     }
 }
 
-/// Kinds of automatic compaction.
+/// The values of `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME AutoCompaction=AutoCompactionConfig
 pub enum AutoCompaction {
     /// No automatic compaction.
     Off,
@@ -349,14 +357,14 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// Settings of the log.
+/// Log level, format and destinations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
     /// `debug`, `info`, `warn`, `error`, `dpanic`, `panic` or `fatal`.
     pub level: String,
-    /// Format of a line.
+    /// Encoding of each log line.
     pub format: LogFormat,
-    /// Outputs, each of which gets every line.
+    /// Destinations. Every line is written to all of them.
     pub outputs: Vec<LogOutput>,
     /// Rotation of the log file. Requires exactly one file among the outputs.
     pub rotation: Option<LogRotation>,
@@ -367,7 +375,7 @@ pub struct LogConfig {
 pub enum LogFormat {
     /// A JSON object.
     Json,
-    /// Text for humans.
+    /// Human-readable text.
     Console,
 }
 
@@ -380,14 +388,14 @@ pub enum LogOutput {
     Journal,
     /// Standard output.
     Stdout,
-    /// A file.
+    /// The file at this path.
     File(PathBuf),
 }
 
 /// Rotation of a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogRotation {
-    /// File size in bytes at which a new file begins.
+    /// Size in bytes at which the file is rotated.
     pub bytes_max: u64,
     /// Days after which old files are deleted. 0 keeps them forever.
     pub days_max: u32,
@@ -410,45 +418,45 @@ pub struct AuditConfig {
     pub rotation: Option<LogRotation>,
 }
 
-/// Settings for logins.
+/// Password hashing and auth token settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthConfig {
     /// bcrypt cost of passwords, 4 to 31.
     pub bcrypt_cost: u32,
-    /// Kind of tokens and their options, as configured. The component that makes tokens parses
-    /// them.
+    /// Unparsed value of `--auth-token`: the token type and its options.
     pub token: String,
     /// Lifetime of a simple token.
     pub token_ttl: Duration,
 }
 
-/// The flags `--archive-*`.
+/// Continuous backup settings, from the `--archive-*` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchiveConfig {
-    /// The store.
+    /// URL of the directory or bucket that stores the archive.
     pub url: String,
-    /// File with settings of the store.
+    /// Path to a file with settings for the archive store, such as its endpoint.
     pub config: Option<PathBuf>,
-    /// The key file.
+    /// Path to the file with the archive's encryption keys.
     pub keys: Option<PathBuf>,
-    /// Time between two log objects.
+    /// Interval between uploads of log objects.
     pub interval: Duration,
-    /// Time for which objects are kept. Zero is for ever.
+    /// How long objects are retained. Zero retains them forever.
     pub retention: Duration,
-    /// Bytes of the log that are kept for the archive.
+    /// Maximum bytes of Raft log to retain while the archive store is unavailable.
     pub log_bytes: u64,
-    /// Whether a lone member starts from the archive.
+    /// If set, a single-member cluster without data is restored from the archive.
     pub restore: Option<ArchiveRestore>,
-    /// Whether a data directory without a log is a standby.
+    /// Whether a member without a WAL follows the archive as a standby.
     pub follow: bool,
 }
 
 /// The values of `--archive-restore`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME ArchiveRestore=ArchiveRestoreMode
 pub enum ArchiveRestore {
-    /// With an empty archive, an empty directory founds a cluster.
+    /// Restores into an empty data directory. Creates a new cluster if the archive is also empty.
     IfEmpty,
-    /// An empty archive is an error.
+    /// Restores into an empty data directory. Fails if the archive is empty.
     Required,
 }
 
@@ -457,10 +465,10 @@ pub enum ArchiveRestore {
 pub struct TracingConfig {
     /// `host:port` of the collector.
     pub address: String,
-    /// `service.name`.
+    /// The OpenTelemetry attribute `service.name`.
     pub service_name: String,
-    /// `service.instance.id`; empty for none.
+    /// The OpenTelemetry attribute `service.instance.id`. Empty if unset.
     pub instance_id: String,
-    /// Traced calls of a million without a parent.
+    /// Number of calls to trace per million calls that have no parent span.
     pub sampling_rate: i64,
 }

@@ -1,6 +1,6 @@
 //! Parser for the configuration file, YAML or JSON (which is a subset of YAML).
 //!
-//! As in etcd, the case of keys does not matter, and unknown keys are ignored.
+//! As in etcd, keys are case-insensitive, and unknown keys are ignored.
 
 use serde_json::Value as Json;
 use serde_saphyr::DuplicateKeyPolicy;
@@ -11,53 +11,58 @@ use crate::settings::{Settings, Value, ValueError, kind_of_old, word_set};
 use crate::table::{self, Flag, Kind};
 use crate::{Gates, Invalid, Notice};
 
-/// Parses the text of the file.
+/// Parses the contents of a configuration file.
 ///
 /// # Errors
 ///
-/// The text is not YAML, not a map, or a key has a value of the wrong type.
+/// Fails if the document is not a YAML map, has an invalid value, or enables the v2 proxy.
+// RENAME read=parse_config_file
 pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings, Invalid> {
-    let tree = parse(document)
-        .map_err(|e| Invalid(format!("error parsing the configuration file: {e}")))?;
+    let tree = parse_yaml(document)
+        .map_err(|error| Invalid(format!("error parsing the configuration file: {error}")))?;
     let root = match tree {
         Json::Null => Json::Object(serde_json::Map::new()),
         Json::Object(_) => tree,
         _ => return Err(Invalid("the configuration file is not a map of keys".to_owned())),
     };
+
     let mut settings = Settings::default();
     for flag in table::all() {
         let Some(path) = flag.yaml else { continue };
-        let Some(json) = look_up(&root, path)? else { continue };
+        let Some(json) = look_up_path(&root, path)? else { continue };
         if keeps_default(flag, json) {
             continue;
         }
-        // etcd reads both lists from a single text.
+
+        // etcd reads each of these lists from a comma-separated string.
         let value = match flag.name {
-            "cors" | "host-whitelist" => {
-                text(json).and_then(|words| Ok(Value::parse(flag.kind, &words)?))
-            }
-            _ => value_of(flag.kind, json),
+            "cors" | "host-whitelist" => parse_string(json)
+                .and_then(|joined_items| Ok(Value::parse(flag.kind, &joined_items)?)),
+            _ => convert_value(flag.kind, json),
         }
-        .map_err(|why| Invalid(format!("configuration file: {path}: {why}")))?;
+        .map_err(|error| Invalid(format!("configuration file: {path}: {error}")))?;
         settings.set(flag, value);
     }
-    for row in RENAMED {
-        let Some(json) = look_up(&root, row.old)? else { continue };
-        let value = value_of(kind_of_old(row), json)
-            .map_err(|why| Invalid(format!("configuration file: {}: {why}", row.old)))?;
-        settings.set_old(row, value);
+
+    for renamed_flag in RENAMED {
+        let Some(json) = look_up_path(&root, renamed_flag.old)? else { continue };
+        let value = convert_value(kind_of_old(renamed_flag), json).map_err(|error| {
+            Invalid(format!("configuration file: {}: {error}", renamed_flag.old))
+        })?;
+        settings.set_old(renamed_flag, value);
     }
-    for row in REMOVED {
+
+    for removed_flag in REMOVED {
         // etcd's sample file still contains removed keys, with empty values or "off".
-        if let Some(json) = look_up(&root, row.name)?
+        if let Some(json) = look_up_path(&root, removed_flag.name)?
             && !matches!(json.as_str(), Some("" | "off"))
             && json.as_bool() != Some(false)
         {
             // YAML reads an unquoted `on` as true.
-            row.check(json.as_str().unwrap_or("on"))?;
+            removed_flag.check(json.as_str().unwrap_or("on"))?;
             notices.push(Notice::warn(format!(
                 "{} in the configuration file is not used: {}",
-                row.name, row.advice
+                removed_flag.name, removed_flag.advice
             )));
         }
     }
@@ -65,61 +70,69 @@ pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings
 }
 
 /// Parses YAML as etcd does.
-fn parse(document: &str) -> Result<Json, serde_saphyr::Error> {
+fn parse_yaml(document: &str) -> Result<Json, serde_saphyr::Error> {
     let mut document = document.trim_start_matches('\u{feff}').to_owned();
     loop {
-        // Errors contain no part of the file, because it may hold secrets that must not be logged.
+        // Keep snippets out of error messages, because the file may contain secrets.
         let options = serde_saphyr::options! {
             duplicate_keys: DuplicateKeyPolicy::LastWins,
             legacy_octal_numbers: true,
             with_snippet: false,
         };
-        // The first document counts; templates put more `---` into a file than one.
-        let tree = serde_saphyr::read_with_options(&mut document.as_bytes(), options).next();
-        // A word such as the token `5e871234` is too large for a float, so etcd takes it as a text.
-        let Some(Err(serde_saphyr::Error::NonFiniteFloat { value, location })) = &tree else {
-            return tree.unwrap_or(Ok(Json::Null));
+        // Only the first document is used. Templates often emit extra `---` separators.
+        let result = serde_saphyr::read_with_options(&mut document.as_bytes(), options).next();
+
+        // A token such as `5e871234` overflows a float, so etcd reads it as a string. To do the
+        // same, quote the value and parse the document again.
+        let Some(Err(serde_saphyr::Error::NonFiniteFloat { value, location })) = &result else {
+            return result.unwrap_or(Ok(Json::Null));
         };
-        let start = document.char_indices().nth(location.span().offset() as usize);
-        let Some((at, _)) = start.filter(|(at, _)| document[*at..].starts_with(value)) else {
-            return tree.unwrap_or(Ok(Json::Null));
+        let first_char = document.char_indices().nth(location.span().offset() as usize);
+        let Some((offset, _)) =
+            first_char.filter(|(offset, _)| document[*offset..].starts_with(value))
+        else {
+            return result.unwrap_or(Ok(Json::Null));
         };
-        document.replace_range(at..at + value.len(), &format!("'{value}'"));
+        document.replace_range(offset..offset + value.len(), &format!("'{value}'"));
     }
 }
 
 /// Returns whether an empty value means the default. That applies to URLs, and to the lists that
-/// etcd reads from a single text.
+/// etcd reads from a comma-separated string.
 fn keeps_default(flag: &Flag, json: &Json) -> bool {
-    let from_text = flag.kind == Kind::Urls || matches!(flag.name, "cors" | "host-whitelist");
-    from_text && json.as_str() == Some("")
+    let is_comma_separated =
+        flag.kind == Kind::Urls || matches!(flag.name, "cors" | "host-whitelist");
+    is_comma_separated && json.as_str() == Some("")
 }
 
 /// Returns the value at a dotted path. Returns `None` if the value is missing or null.
-fn look_up<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, Invalid> {
-    let mut here = root;
-    let mut walked = "";
-    for part in path.split('.') {
-        let map = match here {
+fn look_up_path<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, Invalid> {
+    let mut node = root;
+    let mut parent_key = "";
+    for segment in path.split('.') {
+        let map = match node {
             Json::Object(map) => map,
             Json::Null => return Ok(None),
-            _ => return Err(Invalid(format!("invalid {walked}"))),
+            _ => return Err(Invalid(format!("invalid {parent_key}"))),
         };
-        let exact = map.get(part);
-        let folded = || map.iter().find(|(key, _)| key.eq_ignore_ascii_case(part)).map(|(_, v)| v);
-        let Some(next) = exact.or_else(folded) else { return Ok(None) };
-        here = next;
-        walked = part;
+
+        let exact_match = map.get(segment);
+        let find_ignoring_case = || {
+            map.iter().find(|(key, _)| key.eq_ignore_ascii_case(segment)).map(|(_, value)| value)
+        };
+        let Some(child) = exact_match.or_else(find_ignoring_case) else { return Ok(None) };
+        node = child;
+        parent_key = segment;
     }
-    Ok(if here.is_null() { None } else { Some(here) })
+    Ok(if node.is_null() { None } else { Some(node) })
 }
 
-/// Reason why a value in the file does not fit its flag.
+/// A value in the configuration file that is invalid for its flag.
 #[derive(Debug, thiserror::Error)]
-enum JsonError {
-    /// The value is of another type than the named one.
+enum FileValueError {
+    /// The value has the wrong type. Holds a description of the expected type.
     #[error("expected {0}")]
-    Expected(&'static str),
+    WrongType(&'static str),
     #[error("unexpected clusterState {0:?}")]
     ClusterState(String),
     #[error(transparent)]
@@ -127,59 +140,69 @@ enum JsonError {
 }
 
 /// Converts a value to the type of its flag. The error describes the expected type.
-fn value_of(kind: Kind, json: &Json) -> Result<Value, JsonError> {
+fn convert_value(kind: Kind, json: &Json) -> Result<Value, FileValueError> {
     Ok(match kind {
-        Kind::Bool => Value::Bool(boolean(json).ok_or(JsonError::Expected("true or false"))?),
-        Kind::Text => Value::Text(text(json)?),
-        Kind::Words => Value::Words(list(json)?),
-        Kind::WordSet => Value::Words(word_set(list(json)?)),
-        Kind::Origins => Value::parse(kind, &text(json)?)?,
+        Kind::Bool => {
+            Value::Bool(parse_bool(json).ok_or(FileValueError::WrongType("true or false"))?)
+        }
+        Kind::Text => Value::Text(parse_string(json)?),
+        Kind::Words => Value::Words(parse_string_list(json)?),
+        Kind::WordSet => Value::Words(word_set(parse_string_list(json)?)),
+        Kind::Origins => Value::parse(kind, &parse_string(json)?)?,
         Kind::Urls => match json.as_str() {
             Some(urls) => Value::Urls(Url::parse_list(urls).map_err(ValueError::Url)?),
-            None => return Err(JsonError::Expected("a string of comma-separated URLs")),
+            None => return Err(FileValueError::WrongType("a string of comma-separated URLs")),
         },
-        Kind::Uint => {
-            Value::Uint(whole(json).ok_or(JsonError::Expected("a whole number, 0 or more"))?)
-        }
+        Kind::Uint => Value::Uint(
+            parse_integer(json).ok_or(FileValueError::WrongType("a whole number, 0 or more"))?,
+        ),
         Kind::Uint32 => Value::Uint(
-            whole::<u32>(json)
-                .ok_or(JsonError::Expected("a whole number of at most 4294967295"))?
+            parse_integer::<u32>(json)
+                .ok_or(FileValueError::WrongType("a whole number of at most 4294967295"))?
                 .into(),
         ),
-        Kind::Int => Value::Int(whole(json).ok_or(JsonError::Expected("a whole number"))?),
+        Kind::Int => {
+            Value::Int(parse_integer(json).ok_or(FileValueError::WrongType("a whole number"))?)
+        }
         Kind::Duration => Value::Duration(
-            whole(json)
-                .ok_or(JsonError::Expected("a duration as a whole number of nanoseconds"))?,
+            parse_integer(json)
+                .ok_or(FileValueError::WrongType("a duration as a whole number of nanoseconds"))?,
         ),
         Kind::Choice(choices) => {
-            let word = text(json)?;
-            match (word.as_str(), choices) {
+            let choice = parse_string(json)?;
+            match (choice.as_str(), choices) {
                 // In etcd, an empty state means `new`.
-                ("", [first, ..]) => Value::Text((*first).to_owned()),
-                (_, ["new", "existing"]) if !choices.contains(&word.as_str()) => {
-                    return Err(JsonError::ClusterState(word));
+                ("", [first_choice, ..]) => Value::Text((*first_choice).to_owned()),
+                (_, ["new", "existing"]) if !choices.contains(&choice.as_str()) => {
+                    return Err(FileValueError::ClusterState(choice));
                 }
-                _ => Value::parse(kind, &word)?,
+                _ => Value::parse(kind, &choice)?,
             }
         }
-        Kind::Gates => Value::Gates(Gates::parse(&text(json)?).map_err(ValueError::Gates)?),
+        Kind::Gates => Value::Gates(Gates::parse(&parse_string(json)?).map_err(ValueError::Gates)?),
     })
 }
 
-/// Parses a whole number. Helm's templates write large ones as floats: `8.589934592e+09`.
-fn whole<T: TryFrom<i128>>(json: &Json) -> Option<T> {
-    /// Up to this value, every whole number has a float of its own.
-    const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
-    let integer = json.as_i64().map(i128::from).or_else(|| json.as_u64().map(i128::from));
-    let float = || json.as_f64().filter(|n| n.fract() == 0.0 && n.abs() <= EXACT_MAX);
-    T::try_from(integer.or_else(|| float().map(|n| n as i128))?).ok()
+/// Parses an integer. Also accepts floats such as `8.589934592e+09`, which Helm templates emit.
+fn parse_integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
+    /// 2^53. An `f64` represents every integer up to this value exactly.
+    const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
+
+    let integer = if let Some(value) = json.as_i64() {
+        i128::from(value)
+    } else if let Some(value) = json.as_u64() {
+        i128::from(value)
+    } else {
+        json.as_f64().filter(|value| value.fract() == 0.0 && value.abs() <= MAX_EXACT_INTEGER)?
+            as i128
+    };
+    T::try_from(integer).ok()
 }
 
-/// Parses a boolean. etcd's YAML parser also accepts the words of YAML 1.1. A quoted `true` is a
-/// text.
-fn boolean(json: &Json) -> Option<bool> {
+/// Parses a boolean. Like etcd, accepts YAML 1.1 spellings such as `yes`, but not a quoted `true`.
+fn parse_bool(json: &Json) -> Option<bool> {
     match json {
-        Json::Bool(on) => Some(*on),
+        Json::Bool(value) => Some(*value),
         Json::String(word) => match word.to_ascii_lowercase().as_str() {
             "yes" | "on" | "y" => Some(true),
             "no" | "off" | "n" => Some(false),
@@ -189,21 +212,23 @@ fn boolean(json: &Json) -> Option<bool> {
     }
 }
 
-/// Returns a text. As in etcd, numbers are refused, because an unquoted number may have lost digits
-/// (`name: 010`). A changed name or token would change the member's identity.
-fn text(json: &Json) -> Result<String, JsonError> {
+/// Parses a string. As in etcd, unquoted numbers are rejected, because they may have lost digits
+/// (`name: 010`), and an altered name or token would change the member's identity.
+fn parse_string(json: &Json) -> Result<String, FileValueError> {
     match json {
-        Json::String(text) => Ok(text.clone()),
-        Json::Number(_) | Json::Bool(_) => Err(JsonError::Expected("a string; put it in quotes")),
-        _ => Err(JsonError::Expected("a string")),
+        Json::String(value) => Ok(value.clone()),
+        Json::Number(_) | Json::Bool(_) => {
+            Err(FileValueError::WrongType("a string; put it in quotes"))
+        }
+        _ => Err(FileValueError::WrongType("a string")),
     }
 }
 
-/// Returns a list of texts. As in etcd, one text with commas is not a list.
-fn list(json: &Json) -> Result<Vec<String>, JsonError> {
+/// Parses a list of strings. As in etcd, a comma-separated string is not accepted.
+fn parse_string_list(json: &Json) -> Result<Vec<String>, FileValueError> {
     match json {
-        Json::Array(items) => items.iter().map(text).collect(),
-        _ => Err(JsonError::Expected("a list of strings")),
+        Json::Array(items) => items.iter().map(parse_string).collect(),
+        _ => Err(FileValueError::WrongType("a list of strings")),
     }
 }
 
@@ -212,10 +237,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scalars_have_the_types_of_etcds_parser() {
-        let text = "\u{feff}# é\r\na: 5e871234\r\nb: [1e999, 0100, 1e3] # 1e999\nc: x5e871234\n";
-        let wanted =
+    fn yaml_scalar_types_match_upstream_parser() {
+        let document =
+            "\u{feff}# é\r\na: 5e871234\r\nb: [1e999, 0100, 1e3] # 1e999\nc: x5e871234\n";
+        let expected =
             serde_json::json!({"a": "5e871234", "b": ["1e999", 64, 1e3], "c": "x5e871234"});
-        assert_eq!(parse(text).expect("valid"), wanted);
+        assert_eq!(parse_yaml(document).expect("valid YAML"), expected);
     }
 }

@@ -6,13 +6,14 @@ use crate::number::parse_bool;
 
 /// Maturity of a feature in etcd 3.7. `AllAlpha` and `AllBeta` switch all features of a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum FeatureStage {
     Alpha,
     Beta,
 }
 
 /// A feature gate of etcd 3.7 or 3.8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Gate=FeatureGate
 pub enum Gate {
     /// The leader compares the compaction hashes of its followers.
     CompactHashCheck,
@@ -24,7 +25,7 @@ pub enum Gate {
     LeaseCheckpoint,
     /// Lease checkpoints are kept on disk.
     LeaseCheckpointPersist,
-    /// Requests are served during a defragmentation (3.8). Mainstay always does that.
+    /// Requests are served during defragmentation (etcd 3.8). Mainstay always serves them.
     NonBlockingDefrag,
     /// Under load, revocations and similar requests may be proposed even if many entries are not
     /// applied yet.
@@ -38,54 +39,123 @@ pub enum Gate {
 }
 
 impl Gate {
-    /// Returns the name on the command line.
+    /// Returns the name used in `--feature-gates`.
     pub fn name(self) -> &'static str {
-        self.row().1
+        self.spec().name
     }
 
     /// Returns the gate with this name.
+    // RENAME find=from_name
     pub fn find(name: &str) -> Option<Gate> {
-        GATES.iter().find(|row| row.1 == name).map(|row| row.0)
+        GATES.iter().find(|spec| spec.name == name).map(|spec| spec.gate)
     }
 
     /// Returns all gates, ordered by name.
     pub fn all() -> impl Iterator<Item = Gate> {
-        GATES.iter().map(|row| row.0)
+        GATES.iter().map(|spec| spec.gate)
     }
 
-    /// Returns whether the gate is on by default in etcd 3.7.
+    /// Returns whether the gate is enabled by default in etcd 3.7.
+    // RENAME default_on=is_enabled_by_default
     pub fn default_on(self) -> bool {
-        self.row().3
+        self.spec().is_enabled_by_default
     }
 
-    /// Returns whether the gate has an effect here. Other gates are accepted with a warning.
+    /// Returns whether the gate affects Mainstay. Changing any other gate only logs a warning.
     pub fn has_effect(self) -> bool {
-        self.row().4
+        self.spec().has_effect
     }
 
-    fn row(self) -> &'static Row {
-        GATES.iter().find(|row| row.0 == self).expect("every gate has its row; a test counts them")
+    fn spec(self) -> &'static GateSpec {
+        GATES.iter().find(|spec| spec.gate == self).expect("every gate is listed in GATES")
     }
 }
 
-type Row = (Gate, &'static str, Stage, bool, bool);
+/// The static properties of a feature gate.
+struct GateSpec {
+    gate: Gate,
+    name: &'static str,
+    stage: FeatureStage,
+    is_enabled_by_default: bool,
+    has_effect: bool,
+}
 
-// Gate, name, stage, default, and whether it has an effect here.
-const GATES: &[Row] = &[
-    (Gate::CompactHashCheck, "CompactHashCheck", Stage::Alpha, false, true),
-    (Gate::FastLeaseKeepAlive, "FastLeaseKeepAlive", Stage::Beta, true, false),
-    (Gate::InitialCorruptCheck, "InitialCorruptCheck", Stage::Alpha, false, true),
-    (Gate::LeaseCheckpoint, "LeaseCheckpoint", Stage::Alpha, false, true),
-    (Gate::LeaseCheckpointPersist, "LeaseCheckpointPersist", Stage::Alpha, false, true),
-    (Gate::NonBlockingDefrag, "NonBlockingDefrag", Stage::Beta, true, false),
-    (Gate::PriorityRequest, "PriorityRequest", Stage::Alpha, false, false),
-    (Gate::SetMemberLocalAddr, "SetMemberLocalAddr", Stage::Alpha, false, true),
-    (Gate::StopGRPCServiceOnDefrag, "StopGRPCServiceOnDefrag", Stage::Alpha, false, true),
-    (Gate::TxnModeWriteWithSharedBuffer, "TxnModeWriteWithSharedBuffer", Stage::Beta, true, false),
+const GATES: &[GateSpec] = &[
+    GateSpec {
+        gate: Gate::CompactHashCheck,
+        name: "CompactHashCheck",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::FastLeaseKeepAlive,
+        name: "FastLeaseKeepAlive",
+        stage: FeatureStage::Beta,
+        is_enabled_by_default: true,
+        has_effect: false,
+    },
+    GateSpec {
+        gate: Gate::InitialCorruptCheck,
+        name: "InitialCorruptCheck",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::LeaseCheckpoint,
+        name: "LeaseCheckpoint",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::LeaseCheckpointPersist,
+        name: "LeaseCheckpointPersist",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::NonBlockingDefrag,
+        name: "NonBlockingDefrag",
+        stage: FeatureStage::Beta,
+        is_enabled_by_default: true,
+        has_effect: false,
+    },
+    GateSpec {
+        gate: Gate::PriorityRequest,
+        name: "PriorityRequest",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: false,
+    },
+    GateSpec {
+        gate: Gate::SetMemberLocalAddr,
+        name: "SetMemberLocalAddr",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::StopGRPCServiceOnDefrag,
+        name: "StopGRPCServiceOnDefrag",
+        stage: FeatureStage::Alpha,
+        is_enabled_by_default: false,
+        has_effect: true,
+    },
+    GateSpec {
+        gate: Gate::TxnModeWriteWithSharedBuffer,
+        name: "TxnModeWriteWithSharedBuffer",
+        stage: FeatureStage::Beta,
+        is_enabled_by_default: true,
+        has_effect: false,
+    },
 ];
 
-/// Reason why a list of gates is invalid, in etcd's words.
+/// An invalid value of `--feature-gates`. The messages match etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+// RENAME GateError=FeatureGateError
 pub enum GateError {
     /// The named gate has no value.
     #[error("missing bool value for {0}")]
@@ -97,7 +167,7 @@ pub enum GateError {
     InvalidValue {
         /// The name of the gate.
         name: String,
-        /// The value as it was given.
+        /// The value that failed to parse.
         value: String,
     },
     /// No gate has this name.
@@ -105,74 +175,84 @@ pub enum GateError {
     Unknown(String),
 }
 
-/// The configured gates. Other gates follow their stage, if it is configured, or else their
-/// default.
+/// The value of `--feature-gates`. A gate that is not set explicitly follows `AllAlpha` or
+/// `AllBeta` if the one for its stage is set, and otherwise has its default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Gates {
+    /// Explicitly set gates, in sorted order.
     named: Vec<(Gate, bool)>,
     all_alpha: Option<bool>,
     all_beta: Option<bool>,
 }
 
 impl Gates {
-    /// Parses the value of `--feature-gates`. Errors have etcd's text.
+    /// Parses the value of `--feature-gates`.
+    ///
+    /// # Errors
+    /// Fails with etcd's message if a gate is unknown, or its value is missing or not a boolean.
     pub fn parse(text: &str) -> Result<Gates, GateError> {
         let mut gates = Gates::default();
-        for part in text.split(',').filter(|part| !part.is_empty()) {
-            let (name, value) = part
+        for entry in text.split(',').filter(|entry| !entry.is_empty()) {
+            let (name, value) = entry
                 .split_once('=')
-                .ok_or_else(|| GateError::MissingValue(part.trim().to_owned()))?;
+                .ok_or_else(|| GateError::MissingValue(entry.trim().to_owned()))?;
             let name = name.trim();
             let value = value.trim();
-            let on = parse_bool(value).map_err(|_| GateError::InvalidValue {
+            let is_enabled = parse_bool(value).map_err(|_| GateError::InvalidValue {
                 name: name.to_owned(),
                 value: value.to_owned(),
             })?;
+
             match (name, Gate::find(name)) {
-                ("AllAlpha", _) => gates.all_alpha = Some(on),
-                ("AllBeta", _) => gates.all_beta = Some(on),
-                (_, Some(gate)) => gates.set(gate, on),
+                ("AllAlpha", _) => gates.all_alpha = Some(is_enabled),
+                ("AllBeta", _) => gates.all_beta = Some(is_enabled),
+                (_, Some(gate)) => gates.set(gate, is_enabled),
                 (_, None) => return Err(GateError::Unknown(name.to_owned())),
             }
         }
         Ok(gates)
     }
 
-    /// Returns whether `gate` is on.
+    /// Returns whether `gate` is enabled, be it explicitly, through its stage or by default.
+    // RENAME on=is_enabled
     pub fn on(&self, gate: Gate) -> bool {
-        let stage = match gate.row().2 {
-            Stage::Alpha => self.all_alpha,
-            Stage::Beta => self.all_beta,
+        let stage_value = match gate.spec().stage {
+            FeatureStage::Alpha => self.all_alpha,
+            FeatureStage::Beta => self.all_beta,
         };
-        self.named(gate).or(stage).unwrap_or(gate.default_on())
+        self.named(gate).or(stage_value).unwrap_or(gate.default_on())
     }
 
-    /// Returns name, stage and state of every gate, and of `AllAlpha` and `AllBeta`, as etcd shows
-    /// them.
+    /// Returns `(name, stage, is_enabled)` for `AllAlpha`, `AllBeta` and every gate, as etcd
+    /// reports them.
     pub fn states(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         let stages = [
             ("AllAlpha", "ALPHA", self.all_alpha.unwrap_or(false)),
             ("AllBeta", "BETA", self.all_beta.unwrap_or(false)),
         ];
-        let gates = GATES.iter().map(|row| {
-            let stage = match row.2 {
-                Stage::Alpha => "ALPHA",
-                Stage::Beta => "BETA",
+        let gates = GATES.iter().map(|spec| {
+            let stage = match spec.stage {
+                FeatureStage::Alpha => "ALPHA",
+                FeatureStage::Beta => "BETA",
             };
-            (row.1, stage, self.on(row.0))
+            (spec.name, stage, self.on(spec.gate))
         });
         stages.into_iter().chain(gates)
     }
 
-    /// Returns the value that is configured for `gate` itself.
+    /// Returns the value set explicitly for `gate`, ignoring its stage and its default.
+    // RENAME named=explicit_value
     pub fn named(&self, gate: Gate) -> Option<bool> {
-        self.named.iter().find(|(named, _)| *named == gate).map(|(_, on)| *on)
+        self.named
+            .iter()
+            .find(|(other_gate, _)| *other_gate == gate)
+            .map(|(_, is_enabled)| *is_enabled)
     }
 
-    /// Configures `gate`, and replaces an earlier value.
-    pub fn set(&mut self, gate: Gate, on: bool) {
-        self.named.retain(|(named, _)| *named != gate);
-        self.named.push((gate, on));
+    /// Sets `gate` explicitly, replacing any earlier value.
+    pub fn set(&mut self, gate: Gate, is_enabled: bool) {
+        self.named.retain(|(other_gate, _)| *other_gate != gate);
+        self.named.push((gate, is_enabled));
         self.named.sort();
     }
 }
@@ -180,11 +260,13 @@ impl Gates {
 impl fmt::Display for Gates {
     /// Writes the configured gates.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stages = [("AllAlpha", self.all_alpha), ("AllBeta", self.all_beta)];
-        let stages = stages.into_iter().filter_map(|(name, on)| Some((name, on?)));
-        let named = self.named.iter().map(|(gate, on)| (gate.name(), *on));
-        for (n, (name, on)) in stages.chain(named).enumerate() {
-            write!(f, "{}{name}={on}", if n == 0 { "" } else { "," })?;
+        let stages = [("AllAlpha", self.all_alpha), ("AllBeta", self.all_beta)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+        let explicit_gates = self.named.iter().map(|(gate, is_enabled)| (gate.name(), *is_enabled));
+
+        for (index, (name, is_enabled)) in stages.chain(explicit_gates).enumerate() {
+            write!(f, "{}{name}={is_enabled}", if index == 0 { "" } else { "," })?;
         }
         Ok(())
     }

@@ -1,5 +1,4 @@
-//! Texts that are generated from the table of flags: usage, `--help`, `--version` and
-//! `docs/flags.md`.
+//! Generates the usage message, the output of `--help` and `--version`, and `docs/flags.md`.
 
 use std::fmt::Write as _;
 
@@ -28,31 +27,32 @@ pub fn usage() -> String {
 
 /// Returns the description of every flag, for standard output.
 pub fn help() -> String {
-    let mut out = String::new();
-    for section in SECTIONS.iter().filter(|section| has_help(section.flags)) {
-        let _ = writeln!(out, "\n{}:", section.title);
+    let mut output = String::new();
+    for section in SECTIONS.iter().filter(|section| has_documented_flags(section.flags)) {
+        let _ = writeln!(output, "\n{}:", section.title);
         for flag in section.flags {
             let default = if flag.name == "data-dir" { "${name}.etcd" } else { flag.default };
-            let _ = writeln!(out, "  --{} '{default}'\n    {}", flag.name, flag.help);
+            let _ = writeln!(output, "  --{} '{default}'\n    {}", flag.name, flag.help);
             if let Some(note) = status_note(flag.status) {
-                let _ = writeln!(out, "    {note}");
+                let _ = writeln!(output, "    {note}");
             }
         }
     }
-    out
+    output
 }
 
-/// Returns the output of `--version`: etcd's four lines, and then ours.
+/// Returns the output of `--version`: etcd's four lines, followed by the Mainstay version.
 pub fn version_lines() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let ours = env!("CARGO_PKG_VERSION");
+    let version = env!("CARGO_PKG_VERSION");
+
     format!(
-        "etcd Version: {}\nGit SHA: mainstay-{ours}\nGo Version: none (Rust)\nGo OS/Arch: {}/{arch}\n\
-         Mainstay Version: {ours}\n",
+        "etcd Version: {}\nGit SHA: mainstay-{version}\nGo Version: none (Rust)\n\
+         Go OS/Arch: {}/{arch}\nMainstay Version: {version}\n",
         mainstay_types::ETCD_VERSION,
         std::env::consts::OS,
     )
@@ -60,7 +60,7 @@ pub fn version_lines() -> String {
 
 /// Returns the content of `docs/flags.md`.
 pub fn flags_markdown() -> String {
-    let mut out = String::from(
+    let mut output = String::from(
         "# Flags\n\nGenerated from the table in `crates/server/config/src/table/rows.rs`; do not \
          edit (`UPDATE=1 cargo test -p mainstay-config` regenerates it).\n\nEvery flag `--x-y` \
          can also be set with the environment variable `ETCD_X_Y`. With `--config-file`, all \
@@ -70,49 +70,61 @@ pub fn flags_markdown() -> String {
          durations are whole nanoseconds, a string that looks like a number needs quotes, and an \
          empty URL selects the default.\n",
     );
-    for section in SECTIONS.iter().filter(|section| has_help(section.flags)) {
-        let _ = writeln!(out, "\n## {}\n", section.title);
-        out.push_str(
+
+    for section in SECTIONS.iter().filter(|section| has_documented_flags(section.flags)) {
+        let _ = writeln!(output, "\n## {}\n", section.title);
+        output.push_str(
             "| Flag | Type | Default | File key | Status | Description \
              |\n|---|---|---|---|---|---|\n",
         );
         for flag in section.flags {
-            let default = if flag.default.is_empty() { String::new() } else { code(flag.default) };
+            let default = if flag.default.is_empty() {
+                String::new()
+            } else {
+                format_inline_code(flag.default)
+            };
             let _ = writeln!(
-                out,
+                output,
                 "| `--{}` | {} | {default} | {} | {} | {} |",
                 flag.name,
-                kind_name(flag.kind),
-                flag.yaml.map_or(String::new(), code),
-                status_name(flag.status),
+                format_flag_type(flag.kind),
+                flag.yaml.map_or(String::new(), format_inline_code),
+                format_status(flag.status),
                 flag.help,
             );
         }
     }
-    out.push_str("\n## Feature gates\n\n| Gate | Default | Status |\n|---|---|---|\n");
+
+    output.push_str("\n## Feature gates\n\n| Gate | Default | Status |\n|---|---|---|\n");
     for gate in Gate::all() {
-        let here = if gate.has_effect() { "works" } else { "no effect yet" };
-        let _ = writeln!(out, "| `{}` | {} | {here} |", gate.name(), gate.default_on());
+        let status = if gate.has_effect() { "works" } else { "no effect yet" };
+        let _ = writeln!(output, "| `{}` | {} | {status} |", gate.name(), gate.default_on());
     }
-    out.push_str("\n## Old names that still work\n\n| Old | New |\n|---|---|\n");
-    for row in RENAMED {
-        let _ = writeln!(out, "| `--{}` | `{}` |", row.old, row.advice());
+
+    output.push_str("\n## Old names that still work\n\n| Old | New |\n|---|---|\n");
+    for flag in RENAMED {
+        let _ = writeln!(output, "| `--{}` | `{}` |", flag.old, flag.advice());
     }
-    out.push_str("\n## Removed\n\n| Flag | Command line | Instead |\n|---|---|---|\n");
-    for row in REMOVED {
-        let taken = if row.is_accepted() { "no effect, with a warning" } else { "refused" };
-        let _ = writeln!(out, "| `--{}` | {taken} | {} |", row.name, row.advice);
+
+    output.push_str("\n## Removed\n\n| Flag | Command line | Instead |\n|---|---|---|\n");
+    for flag in REMOVED {
+        let handling = if flag.is_accepted() { "no effect, with a warning" } else { "refused" };
+        let _ = writeln!(output, "| `--{}` | {handling} | {} |", flag.name, flag.advice);
     }
-    let ignored: Vec<String> = crate::table::all()
+
+    let ignored_flags: Vec<String> = crate::table::all()
         .filter(|flag| flag.status == Status::Ignored)
-        .map(|flag| code(flag.name))
+        .map(|flag| format_inline_code(flag.name))
         .collect();
-    let _ =
-        writeln!(out, "\n## Accepted and ignored\n\nAs in upstream etcd: {}.", ignored.join(", "));
-    out
+    let _ = writeln!(
+        output,
+        "\n## Accepted and ignored\n\nAs in upstream etcd: {}.",
+        ignored_flags.join(", ")
+    );
+    output
 }
 
-fn has_help(flags: &[Flag]) -> bool {
+fn has_documented_flags(flags: &[Flag]) -> bool {
     flags.iter().any(|flag| flag.status != Status::Ignored)
 }
 
@@ -120,20 +132,20 @@ fn status_note(status: Status) -> Option<String> {
     match status {
         Status::Works | Status::Ignored => None,
         Status::Unsupported => Some("(no effect in this release)".to_owned()),
-        Status::NotNeeded(why) => Some(format!("(no effect: {why})")),
+        Status::NotNeeded(reason) => Some(format!("(no effect: {reason})")),
     }
 }
 
-fn status_name(status: Status) -> String {
+fn format_status(status: Status) -> String {
     match status {
         Status::Works => "works".to_owned(),
         Status::Unsupported => "no effect yet".to_owned(),
-        Status::NotNeeded(why) => format!("no effect: {why}"),
+        Status::NotNeeded(reason) => format!("no effect: {reason}"),
         Status::Ignored => "ignored".to_owned(),
     }
 }
 
-fn kind_name(kind: Kind) -> String {
+fn format_flag_type(kind: Kind) -> String {
     match kind {
         Kind::Bool => "bool".to_owned(),
         Kind::Text => "text".to_owned(),
@@ -149,6 +161,6 @@ fn kind_name(kind: Kind) -> String {
     }
 }
 
-fn code(text: &str) -> String {
+fn format_inline_code(text: &str) -> String {
     format!("`{text}`")
 }

@@ -4,7 +4,11 @@
 //! the environment, the YAML or JSON file, `--help`, `docs/flags.md` and all error messages use
 //! this table. [`load`] builds a typed [`Config`] and validates it with etcd's rules.
 //!
-//! The crate does no I/O. Arguments, variables and files are passed in with [`Input`].
+//! The crate must not perform I/O or know how the server uses a setting. Arguments, environment
+//! variables and file contents are passed in through [`Input`].
+//!
+//! Start reading at [`load`]. The parsers `args`, `variables` and `file` collect values by flag
+//! name, `typed` converts them to a [`Config`], and `validate` checks the result.
 
 mod args;
 mod ciphers;
@@ -41,11 +45,12 @@ pub use os_text::{to_path, to_text};
 pub use prefix_quota::PrefixQuota;
 pub use typed::PEER_URL_DEFAULT;
 
-/// Sources of the configuration, provided by the program.
+/// The inputs from which [`load`] builds a configuration.
+// RENAME Input=ConfigSources
 pub struct Input<'a> {
-    /// Arguments without the program's name.
+    /// Command-line arguments, without the name of the binary.
     pub args: &'a [String],
-    /// The environment.
+    /// Environment variables as `(name, value)` pairs.
     pub env: &'a [(String, String)],
     /// Reads a file, for `--config-file`.
     pub read_file: &'a dyn Fn(&str) -> io::Result<String>,
@@ -54,17 +59,18 @@ pub struct Input<'a> {
     pub default_host: &'a dyn Fn() -> Option<IpAddr>,
 }
 
-/// Next step of the program after the configuration was read.
+/// What the process should do after loading the configuration.
 #[derive(Debug)]
+// RENAME Loaded=ConfigOutcome
 pub enum Loaded {
     /// Start the member.
     Run {
         /// The complete, validated configuration.
         config: Box<Config>,
-        /// Messages to log first.
+        /// Messages to log before the member starts.
         notices: Vec<Notice>,
     },
-    /// Print the texts and exit with `code`.
+    /// Print `stdout` and `stderr`, then exit with `code`.
     Print {
         /// 0 for help and version, 2 for an invalid command line.
         code: u8,
@@ -73,51 +79,54 @@ pub enum Loaded {
         /// Text for standard error.
         stderr: String,
     },
-    /// Log the error and exit with 1.
+    /// Log the error and exit with status 1.
     Refused {
-        /// The error.
+        /// The first problem found in the configuration.
+        // RENAME invalid=error
         invalid: Invalid,
-        /// Messages to log first.
+        /// Messages to log before the error.
         notices: Vec<Notice>,
     },
 }
 
-/// An invalid configuration. If tools or people know etcd's message, the text is the same.
+/// An invalid configuration. The message matches etcd's wherever tools or users may rely on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
+// RENAME Invalid=InvalidConfig
 pub struct Invalid(pub String);
 
-/// A message about the configuration, for the log.
+/// A message about the configuration, to be logged once logging has been set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Notice=ConfigNotice
 pub enum Notice {
-    /// Information.
+    /// A message to log at info level.
     Info(String),
-    /// Warning.
+    /// A message to log at warning level.
     Warn(String),
-    /// Warning about a flag that was given by its name in etcd 3.5.
+    /// Warning that a flag was set under its etcd 3.5 name.
     Renamed {
-        /// The name given, without dashes.
+        /// The old name, without leading dashes.
         old: &'static str,
         /// The flag that replaces it in etcd 3.6.
         replacement: String,
     },
-    /// A variable that was used.
+    /// An environment variable was recognized and used.
     UsedVariable {
         /// Name of the variable.
         name: String,
-        /// Value of the variable.
+        /// Value of the variable, redacted if it is a password.
         value: String,
     },
-    /// Warning about an `ETCD_` variable that does not exist.
+    /// Warning that an `ETCD_` variable matches no flag.
     UnknownVariable {
         /// Name of the variable.
         name: String,
         /// The replacement, if earlier versions of etcd had the variable.
         advice: Option<&'static str>,
     },
-    /// A configuration file that was used, so that arguments and variables were ignored.
+    /// A configuration file was used, so other flags and environment variables were ignored.
     UsedFile {
-        /// Path as given.
+        /// Path of the file, as the user specified it.
         path: String,
     },
 }
@@ -135,16 +144,17 @@ pub fn load(input: &Input<'_>) -> Loaded {
         Err(args::ParseExit::Help) => {
             return Loaded::Print { code: 0, stdout: help(), stderr: usage() };
         }
-        Err(args::ParseExit::Usage(line)) => {
+        Err(args::ParseExit::Usage(message)) => {
             return Loaded::Print {
                 code: 2,
                 stdout: String::new(),
-                stderr: format!("{line}\n{}", usage()),
+                stderr: format!("{message}\n{}", usage()),
             };
         }
     };
+
     let mut notices = Vec::new();
-    match finish(args, input, &mut notices) {
+    match build_config(args, input, &mut notices) {
         Ok(Some(config)) => Loaded::Run { config: Box::new(config), notices },
         Ok(None) => Loaded::Print { code: 0, stdout: version_lines(), stderr: String::new() },
         Err(invalid) => Loaded::Refused { invalid, notices },
@@ -152,41 +162,49 @@ pub fn load(input: &Input<'_>) -> Loaded {
 }
 
 /// Returns the configuration, or `None` if the command line asks for the version.
-fn finish(
+fn build_config(
     mut args: args::Args,
     input: &Input<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Option<Config>, Invalid> {
-    if let Some(word) = args.leftover {
-        return Err(Invalid(format!("{word:?} is not a valid flag")));
+    if let Some(arg) = args.leftover {
+        return Err(Invalid(format!("{arg:?} is not a valid flag")));
     }
-    let flag = |name| table::find(name).expect("both have their rows");
-    if args.settings.value(flag("version")) == settings::Value::Bool(true) {
+
+    let find_flag = |name| table::find(name).expect("flag is in the table");
+    if args.settings.value(find_flag("version")) == settings::Value::Bool(true) {
         return Ok(None);
     }
-    let given = match args.settings.value(flag("config-file")) {
+
+    // As in etcd, a configuration file replaces all other flags and environment variables.
+    let config_path = match args.settings.value(find_flag("config-file")) {
         settings::Value::Text(path) if !path.is_empty() => Some(path),
-        _ => input.env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, v)| v.clone()),
+        _ => input
+            .env
+            .iter()
+            .find(|(name, _)| name == "ETCD_CONFIG_FILE")
+            .map(|(_, path)| path.clone()),
     };
-    let mut settings = match given.filter(|path| !path.is_empty()) {
+    let mut source = match config_path.filter(|path| !path.is_empty()) {
         Some(path) => {
-            let text =
-                (input.read_file)(&path).map_err(|e| Invalid(format!("open {path}: {e}")))?;
-            let settings = file::read(&text, notices)?;
+            let contents = (input.read_file)(&path)
+                .map_err(|error| Invalid(format!("open {path}: {error}")))?;
+            let settings = file::read(&contents, notices)?;
             notices.push(Notice::UsedFile { path });
             typed::Source { settings, is_file: true }
         }
         None => {
-            for (row, value) in &args.without_effect {
-                notices.push(row.given(value)?);
+            for (removed_flag, value) in &args.without_effect {
+                notices.push(removed_flag.given(value)?);
             }
             variables::apply(&mut args, input.env, notices)?;
             typed::Source { settings: args.settings, is_file: false }
         }
     };
-    settings.settings.rename(notices)?;
-    let config = typed::build(&settings, input.default_host, notices)?;
-    validate::check(&config, &settings, notices)?;
+    source.settings.rename(notices)?;
+
+    let config = typed::build(&source, input.default_host, notices)?;
+    validate::check(&config, &source, notices)?;
     Ok(Some(config))
 }
 

@@ -1,39 +1,41 @@
-//! Lossless conversion between arguments or variables of the system and text.
+//! Lossless conversion between OS strings (arguments and environment variables) and `String`.
 //!
-//! Settings are text, but a path may contain any bytes. Each byte that is not valid UTF-8 becomes
-//! one of the last characters of Unicode, which are for private use. The conversion to a path
-//! restores the bytes. So two directories whose names differ only in such a byte stay distinct.
+//! Settings are strings, but a path may contain arbitrary bytes. Each byte that is not valid UTF-8
+//! is escaped as a private-use character at the end of the Unicode range, and restored when the
+//! string is converted to a path. Directories whose names differ only in such a byte stay distinct.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 
-/// Character for byte 0. Only those for 0x80 to 0xff are used.
-const FIRST: u32 = 0x10_ff00;
+/// Byte `b` is escaped as the code point `ESCAPE_BASE + b`. Only non-ASCII bytes are escaped.
+const ESCAPE_BASE: u32 = 0x10_ff00;
 
-/// Converts an argument or a variable to text.
-pub fn to_text(os: &OsStr) -> String {
-    let push = |text: &mut String, byte: u8| text.extend(char::from_u32(FIRST + u32::from(byte)));
-    let mut text = String::with_capacity(os.len());
-    for chunk in os.as_bytes().utf8_chunks() {
+/// Converts an OS string to a `String`, escaping bytes that are not valid UTF-8.
+// RENAME to_text=escape_os_str
+pub fn to_text(os_str: &OsStr) -> String {
+    let mut text = String::with_capacity(os_str.len());
+    for chunk in os_str.as_bytes().utf8_chunks() {
         for c in chunk.valid().chars() {
-            match byte_of(c) {
-                // The input contains one of the private characters itself. Its bytes are converted
-                // one by one, so that the result is unambiguous.
-                Some(_) => c.encode_utf8(&mut [0; 4]).bytes().for_each(|b| push(&mut text, b)),
-                None => text.push(c),
+            if unescape_byte(c).is_some() {
+                // The input contains a character that looks like an escape. Escape its UTF-8
+                // bytes, so that the result is unambiguous.
+                push_escaped_bytes(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes());
+            } else {
+                text.push(c);
             }
         }
-        chunk.invalid().iter().for_each(|byte| push(&mut text, *byte));
+        push_escaped_bytes(&mut text, chunk.invalid());
     }
     text
 }
 
-/// Converts a text from [`to_text`] to the path.
+/// Converts a string from [`to_text`] to a path, restoring the escaped bytes.
+// RENAME to_path=unescape_path
 pub fn to_path(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
-        match byte_of(c) {
+        match unescape_byte(c) {
             Some(byte) => bytes.push(byte),
             None => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
@@ -41,8 +43,15 @@ pub fn to_path(text: &str) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-fn byte_of(c: char) -> Option<u8> {
-    let byte = u32::from(c).checked_sub(FIRST)?;
+fn push_escaped_bytes(text: &mut String, bytes: &[u8]) {
+    for &byte in bytes {
+        text.extend(char::from_u32(ESCAPE_BASE + u32::from(byte)));
+    }
+}
+
+/// Returns the byte that `c` stands for, or `None` if `c` is not an escape.
+fn unescape_byte(c: char) -> Option<u8> {
+    let byte = u32::from(c).checked_sub(ESCAPE_BASE)?;
     u8::try_from(byte).ok().filter(|byte| !byte.is_ascii())
 }
 
@@ -51,12 +60,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_comes_back() {
-        let all: Vec<u8> = (1..=u8::MAX).collect();
-        for bytes in [&b"plain"[..], "\u{e9}\u{10ffe9}".as_bytes(), b"d\xe9", b"d\xe8", &all] {
+    fn os_string_escaping_round_trips_arbitrary_bytes() {
+        let all_bytes: Vec<u8> = (1..=u8::MAX).collect();
+        for bytes in [&b"plain"[..], "\u{e9}\u{10ffe9}".as_bytes(), b"d\xe9", b"d\xe8", &all_bytes]
+        {
             let text = to_text(OsStr::from_bytes(bytes));
             assert_eq!(to_path(&text).as_os_str().as_bytes(), bytes, "{text:?}");
         }
-        assert_eq!(to_text(OsStr::new("\u{e9}")), "\u{e9}", "text stays as it is");
+        assert_eq!(to_text(OsStr::new("\u{e9}")), "\u{e9}", "valid UTF-8 must not change");
     }
 }

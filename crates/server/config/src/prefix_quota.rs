@@ -1,15 +1,15 @@
 //! The value of `--prefix-quota`.
 
-/// Limit for the live keys and values below a prefix.
+/// Limit on the total size of the live keys and values under a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrefixQuota {
-    /// Not empty.
+    /// The key prefix. Never empty.
     pub prefix: String,
-    /// Size from which new keys are refused.
+    /// Total size in bytes at which new keys are rejected.
     pub bytes: u64,
 }
 
-const UNITS: [(&str, u64); 8] = [
+const SIZE_UNITS: [(&str, u64); 8] = [
     ("", 1),
     ("B", 1),
     ("kB", 1000),
@@ -21,20 +21,23 @@ const UNITS: [(&str, u64); 8] = [
 ];
 
 impl PrefixQuota {
-    /// The syntax, for error messages.
+    /// Description of the syntax, for error messages.
+    // RENAME FORM=SYNTAX
     pub const FORM: &str = "a list of PREFIX=SIZE, such as /registry/events/=1GiB,/jobs/=50MB";
 
-    /// Returns `None` unless the text has that form, or is empty.
+    /// Parses a possibly empty list of `PREFIX=SIZE` entries. Returns `None` if it is malformed.
     pub fn parse_list(text: &str) -> Option<Vec<PrefixQuota>> {
-        let parse = |item: &str| {
-            let (prefix, size) = item.rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty())?;
-            let (number, unit) = size.split_at(size.bytes().take_while(u8::is_ascii_digit).count());
-            let (_, factor) = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+        let parse_entry = |entry: &str| {
+            let (prefix, size) = entry.rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty())?;
+            let digit_count = size.bytes().take_while(u8::is_ascii_digit).count();
+            let (number, unit) = size.split_at(digit_count);
+            let (_, unit_bytes) =
+                SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
             Some(PrefixQuota {
                 prefix: prefix.to_owned(),
-                bytes: number.parse::<u64>().ok()?.checked_mul(*factor)?,
+                bytes: number.parse::<u64>().ok()?.checked_mul(*unit_bytes)?,
             })
         };
-        text.split_terminator(',').map(parse).collect()
+        text.split_terminator(',').map(parse_entry).collect()
     }
 }

@@ -1,51 +1,58 @@
-//! Flag names of etcd before 3.7.
+//! Flags of earlier etcd versions that have been renamed or removed in 3.7.
 //!
-//! Renamed flags still work, with a warning. Removed flags have no effect. If 3.5 still had the
-//! flag, it is accepted with a warning. Older ones are refused on the command line, and the error
-//! names the replacement.
+//! Renamed flags still work, with a warning. A removed flag that existed in 3.5 is accepted with a
+//! warning, but has no effect. Flags removed earlier are rejected on the command line, with an
+//! error that suggests the replacement.
 
 use crate::gates::Gate;
 use crate::settings::Value;
 use crate::table::Kind;
 use crate::{Invalid, Notice};
 
-/// Replacement of an old name.
+/// The setting that replaces a renamed flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Replacement=FlagReplacement
 pub enum Replacement {
-    /// The flag with this name, and the same value.
+    /// The flag with this name, which takes the same value.
     Flag(&'static str),
     /// A feature gate. The old flag is a boolean.
     Gate(Gate),
 }
 
-/// A name of 3.5 or 3.6, and its replacement.
+/// A flag from etcd 3.5 or 3.6 that now has a different name.
 #[derive(Debug, Clone, Copy)]
+// RENAME Renamed=RenamedFlag
 pub struct Renamed {
-    /// Name without dashes.
+    /// The old name, without leading dashes.
+    // RENAME old=old_name
     pub old: &'static str,
-    /// The replacement.
+    /// The flag or feature gate to use instead.
+    // RENAME new=replacement
     pub new: Replacement,
 }
 
-/// A removed flag.
+/// A flag that no longer exists in etcd 3.7.
 #[derive(Debug, Clone, Copy)]
+// RENAME Removed=RemovedFlag
 pub struct Removed {
-    /// Name without dashes.
+    /// Name without leading dashes.
     pub name: &'static str,
     /// Hint for the user about the replacement.
     pub advice: &'static str,
-    /// Type of its value in 3.5. `None` if 3.5 already refused the flag.
+    /// The flag's type in etcd 3.5, or `None` if it was removed before 3.5.
     pub(crate) kind: Option<Kind>,
 }
 
-/// Returns the row of a renamed flag.
+/// Looks up a renamed flag by its old name.
+// RENAME renamed=find_renamed
 pub fn renamed(name: &str) -> Option<&'static Renamed> {
-    RENAMED.iter().find(|row| row.old == name)
+    RENAMED.iter().find(|flag| flag.old == name)
 }
 
-/// Returns the row of a removed flag.
+/// Looks up a removed flag by name.
+// RENAME removed=find_removed
 pub fn removed(name: &str) -> Option<&'static Removed> {
-    REMOVED.iter().find(|row| row.name == name)
+    REMOVED.iter().find(|flag| flag.name == name)
 }
 
 impl Removed {
@@ -58,14 +65,16 @@ impl Removed {
     ///
     /// # Errors
     ///
-    /// `value` asks for a v2 proxy instead of a member, which does not exist here.
+    /// Fails if `value` enables the v2 proxy, which Mainstay does not have.
+    // RENAME given=no_effect_warning
     pub(crate) fn given(&self, value: &Value) -> Result<Notice, Invalid> {
         self.check(&value.to_string())?;
         Ok(Notice::Warn(format!("--{}={value} has no effect: {}", self.name, self.advice)))
     }
 
-    /// Refuses a value that asks for a v2 proxy. A member in its place would found a cluster of
-    /// its own, and serve an empty store.
+    /// Rejects a value that enables the v2 proxy. If the flag were ignored, the process would start
+    /// as a member, create its own cluster and serve an empty store.
+    // RENAME check=reject_v2_proxy
     pub(crate) fn check(&self, value: &str) -> Result<(), Invalid> {
         if self.name == "proxy" && matches!(value, "on" | "readonly") {
             return Err(Invalid(format!("--proxy={value} is not supported: {}", self.advice)));
@@ -75,7 +84,8 @@ impl Removed {
 }
 
 impl Renamed {
-    /// Returns the replacement, in the words of 3.6's warning.
+    /// Formats the replacement as it appears in etcd 3.6's deprecation warning.
+    // RENAME advice=format_replacement
     pub fn advice(&self) -> String {
         match self.new {
             Replacement::Flag(name) => format!("--{name}"),
@@ -84,72 +94,83 @@ impl Renamed {
     }
 }
 
-const fn flag(old: &'static str, new: &'static str) -> Renamed {
-    Renamed { old, new: Replacement::Flag(new) }
+const fn renamed_to(old_name: &'static str, new_name: &'static str) -> Renamed {
+    Renamed { old: old_name, new: Replacement::Flag(new_name) }
 }
 
-const fn gate(old: &'static str, new: Gate) -> Renamed {
-    Renamed { old, new: Replacement::Gate(new) }
+const fn replaced_by_gate(old_name: &'static str, gate: Gate) -> Renamed {
+    Renamed { old: old_name, new: Replacement::Gate(gate) }
 }
 
-const fn removed_before_35(name: &'static str, advice: &'static str) -> Removed {
+const fn removed_before_v3_5(name: &'static str, advice: &'static str) -> Removed {
     Removed { name, advice, kind: None }
 }
 
-const fn removed_after_35(name: &'static str, kind: Kind, advice: &'static str) -> Removed {
+const fn removed_after_v3_5(name: &'static str, kind: Kind, advice: &'static str) -> Removed {
     Removed { name, advice, kind: Some(kind) }
 }
 
 /// All renamed flags.
+// RENAME RENAMED=RENAMED_FLAGS
 pub const RENAMED: &[Renamed] = &[
-    flag(
+    renamed_to(
         "experimental-bootstrap-defrag-threshold-megabytes",
         "bootstrap-defrag-threshold-megabytes",
     ),
-    gate("experimental-compact-hash-check-enabled", Gate::CompactHashCheck),
-    flag("experimental-compact-hash-check-time", "compact-hash-check-time"),
-    flag("experimental-compaction-batch-limit", "compaction-batch-limit"),
-    flag("experimental-compaction-sleep-interval", "compaction-sleep-interval"),
-    flag("experimental-corrupt-check-time", "corrupt-check-time"),
-    gate("experimental-initial-corrupt-check", Gate::InitialCorruptCheck),
-    flag("experimental-distributed-tracing-address", "distributed-tracing-address"),
-    flag("experimental-distributed-tracing-service-name", "distributed-tracing-service-name"),
-    flag("experimental-distributed-tracing-instance-id", "distributed-tracing-instance-id"),
-    flag("experimental-distributed-tracing-sampling-rate", "distributed-tracing-sampling-rate"),
-    flag("experimental-enable-distributed-tracing", "enable-distributed-tracing"),
-    flag("experimental-downgrade-check-time", "downgrade-check-time"),
-    gate("experimental-enable-lease-checkpoint", Gate::LeaseCheckpoint),
-    gate("experimental-enable-lease-checkpoint-persist", Gate::LeaseCheckpointPersist),
-    flag("experimental-memory-mlock", "memory-mlock"),
-    flag("experimental-peer-skip-client-san-verification", "peer-skip-client-san-verification"),
-    flag("experimental-snapshot-catchup-entries", "snapshot-catchup-entries"),
+    replaced_by_gate("experimental-compact-hash-check-enabled", Gate::CompactHashCheck),
+    renamed_to("experimental-compact-hash-check-time", "compact-hash-check-time"),
+    renamed_to("experimental-compaction-batch-limit", "compaction-batch-limit"),
+    renamed_to("experimental-compaction-sleep-interval", "compaction-sleep-interval"),
+    renamed_to("experimental-corrupt-check-time", "corrupt-check-time"),
+    replaced_by_gate("experimental-initial-corrupt-check", Gate::InitialCorruptCheck),
+    renamed_to("experimental-distributed-tracing-address", "distributed-tracing-address"),
+    renamed_to("experimental-distributed-tracing-service-name", "distributed-tracing-service-name"),
+    renamed_to("experimental-distributed-tracing-instance-id", "distributed-tracing-instance-id"),
+    renamed_to(
+        "experimental-distributed-tracing-sampling-rate",
+        "distributed-tracing-sampling-rate",
+    ),
+    renamed_to("experimental-enable-distributed-tracing", "enable-distributed-tracing"),
+    renamed_to("experimental-downgrade-check-time", "downgrade-check-time"),
+    replaced_by_gate("experimental-enable-lease-checkpoint", Gate::LeaseCheckpoint),
+    replaced_by_gate("experimental-enable-lease-checkpoint-persist", Gate::LeaseCheckpointPersist),
+    renamed_to("experimental-memory-mlock", "memory-mlock"),
+    renamed_to(
+        "experimental-peer-skip-client-san-verification",
+        "peer-skip-client-san-verification",
+    ),
+    renamed_to("experimental-snapshot-catchup-entries", "snapshot-catchup-entries"),
     // A second spelling that existed only in configuration files.
-    flag("experimental-snapshot-catch-up-entries", "snapshot-catchup-entries"),
-    gate("experimental-stop-grpc-service-on-defrag", Gate::StopGRPCServiceOnDefrag),
-    gate("experimental-txn-mode-write-with-shared-buffer", Gate::TxnModeWriteWithSharedBuffer),
-    flag("experimental-warning-apply-duration", "warning-apply-duration"),
-    flag("experimental-warning-unary-request-duration", "warning-unary-request-duration"),
-    flag("experimental-watch-progress-notify-interval", "watch-progress-notify-interval"),
-    flag("experimental-backend-bbolt-freelist-type", "backend-bbolt-freelist-type"),
+    renamed_to("experimental-snapshot-catch-up-entries", "snapshot-catchup-entries"),
+    replaced_by_gate("experimental-stop-grpc-service-on-defrag", Gate::StopGRPCServiceOnDefrag),
+    replaced_by_gate(
+        "experimental-txn-mode-write-with-shared-buffer",
+        Gate::TxnModeWriteWithSharedBuffer,
+    ),
+    renamed_to("experimental-warning-apply-duration", "warning-apply-duration"),
+    renamed_to("experimental-warning-unary-request-duration", "warning-unary-request-duration"),
+    renamed_to("experimental-watch-progress-notify-interval", "watch-progress-notify-interval"),
+    renamed_to("experimental-backend-bbolt-freelist-type", "backend-bbolt-freelist-type"),
 ];
 
 /// All removed flags.
+// RENAME REMOVED=REMOVED_FLAGS
 pub const REMOVED: &[Removed] = &[
-    removed_after_35("experimental-enable-v2v3", Kind::Text, NO_V2),
-    removed_after_35("proxy", Kind::Choice(&[PROXY_OFF, "readonly", "on"]), NO_PROXY),
-    removed_after_35("proxy-failure-wait", Kind::Uint, NO_PROXY),
-    removed_after_35("proxy-refresh-interval", Kind::Uint, NO_PROXY),
-    removed_after_35("proxy-dial-timeout", Kind::Uint, NO_PROXY),
-    removed_after_35("proxy-write-timeout", Kind::Uint, NO_PROXY),
-    removed_after_35("proxy-read-timeout", Kind::Uint, NO_PROXY),
-    removed_before_35("debug", "use --log-level=debug"),
-    removed_before_35("log-output", "use --log-outputs"),
-    removed_before_35("log-package-levels", "use --log-level"),
-    removed_before_35("next-cluster-version-compatible", "use --initial-cluster-version"),
-    removed_before_35("ca-file", "use --trusted-ca-file and --client-cert-auth"),
-    removed_before_35("peer-ca-file", "use --peer-trusted-ca-file and --peer-client-cert-auth"),
+    removed_after_v3_5("experimental-enable-v2v3", Kind::Text, V2V3_ADVICE),
+    removed_after_v3_5("proxy", Kind::Choice(&[PROXY_OFF, "readonly", "on"]), PROXY_ADVICE),
+    removed_after_v3_5("proxy-failure-wait", Kind::Uint, PROXY_ADVICE),
+    removed_after_v3_5("proxy-refresh-interval", Kind::Uint, PROXY_ADVICE),
+    removed_after_v3_5("proxy-dial-timeout", Kind::Uint, PROXY_ADVICE),
+    removed_after_v3_5("proxy-write-timeout", Kind::Uint, PROXY_ADVICE),
+    removed_after_v3_5("proxy-read-timeout", Kind::Uint, PROXY_ADVICE),
+    removed_before_v3_5("debug", "use --log-level=debug"),
+    removed_before_v3_5("log-output", "use --log-outputs"),
+    removed_before_v3_5("log-package-levels", "use --log-level"),
+    removed_before_v3_5("next-cluster-version-compatible", "use --initial-cluster-version"),
+    removed_before_v3_5("ca-file", "use --trusted-ca-file and --client-cert-auth"),
+    removed_before_v3_5("peer-ca-file", "use --peer-trusted-ca-file and --peer-client-cert-auth"),
 ];
 
 const PROXY_OFF: &str = "off";
-const NO_V2: &str = "--enable-v2 serves the v2 API from the v3 store";
-const NO_PROXY: &str = "the v2 proxy was removed; use etcd gateway or etcd grpc-proxy";
+const V2V3_ADVICE: &str = "--enable-v2 serves the v2 API from the v3 store";
+const PROXY_ADVICE: &str = "the v2 proxy was removed; use etcd gateway or etcd grpc-proxy";

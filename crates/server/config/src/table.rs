@@ -1,25 +1,28 @@
 //! The table of all flags, which the parsers, help, docs and error messages use.
 //!
-//! A flag without a row does not exist. The rows are in `table/rows.rs`, in the order of `etcd
-//! --help`. Renamed names of flags are in `old.rs`.
+//! etcd's flags are in `table/rows.rs`, in the order of `etcd --help`, and Mainstay's own flags are
+//! in `table/extensions.rs`. Renamed and removed flags are in [`crate::renamed_flags`].
 
 mod extensions;
 mod rows;
 
 /// Type of a flag's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Kind=FlagType
 pub enum Kind {
-    /// A boolean with the words of Go's `ParseBool`. On the command line, a value needs `=`.
+    /// A boolean as accepted by Go's `ParseBool`. On the command line, a value must follow `=`.
     Bool,
-    /// Any text.
+    /// An arbitrary string.
     Text,
-    /// Comma-separated words, in their order.
+    /// Comma-separated strings whose order is preserved.
+    // RENAME Words=List
     Words,
-    /// Comma-separated words, sorted and without duplicates.
+    /// Comma-separated strings, sorted and without duplicates.
+    // RENAME WordSet=Set
     WordSet,
     /// Comma-separated URLs, sorted and without duplicates. See [`crate::Url`].
     Urls,
-    /// `*`, or at least one URL like in [`Kind::Urls`].
+    /// `*`, or at least one URL as in [`Kind::Urls`].
     Origins,
     /// 64-bit unsigned number, with an optional base prefix (`0x10`, `0o17`, `1_000`).
     Uint,
@@ -29,45 +32,48 @@ pub enum Kind {
     Int,
     /// A Go duration (`1m30s`). In a configuration file, a whole number of nanoseconds.
     Duration,
-    /// One word of a closed list.
+    /// One of a fixed set of strings.
     Choice(&'static [&'static str]),
     /// `Name=bool,...`; see [`crate::Gates`].
     Gates,
 }
 
-/// Effect of a flag in this release.
+/// How far this release supports a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Status=FlagSupport
 pub enum Status {
-    /// The flag works.
+    /// The flag is implemented.
     Works,
-    /// Accepted without an effect, because the feature does not exist here. A value other than the
-    /// default causes a warning.
+    /// Accepted, but Mainstay lacks the feature. A value other than the default logs a warning.
     Unsupported,
-    /// Accepted without an effect and without a warning, for this reason.
+    /// Accepted without a warning, because Mainstay does not need the flag. Holds the reason.
     NotNeeded(&'static str),
     /// Accepted and ignored, as in etcd.
     Ignored,
 }
 
-/// A row of the table.
+/// The definition of a server flag: one row of the flag table.
 #[derive(Debug, Clone, Copy)]
+// RENAME Flag=FlagSpec
 pub struct Flag {
-    /// Name without dashes.
+    /// Name without leading dashes.
     pub name: &'static str,
     /// Type of the value.
     pub kind: Kind,
     /// Default, written as on the command line.
     pub default: &'static str,
     /// Dotted path in the configuration file. `None` if a file cannot set the flag.
+    // RENAME yaml=yaml_path
     pub yaml: Option<&'static str>,
-    /// Effect in this release.
+    /// Whether the flag has an effect in this release.
     pub status: Status,
     /// Description for users, in one or two sentences.
     pub help: &'static str,
 }
 
 impl Flag {
-    /// Returns the name of the flag's environment variable: `ETCD_`, upper case, `_` for `-`.
+    /// Returns the name of the flag's environment variable, such as `ETCD_DATA_DIR`.
+    // RENAME variable=env_var
     pub fn variable(&self) -> String {
         variable_of(self.name)
     }
@@ -75,37 +81,41 @@ impl Flag {
 
 /// A group of flags with a title, as in `--help`.
 #[derive(Debug, Clone, Copy)]
+// RENAME Section=FlagSection
 pub struct Section {
-    /// Heading.
+    /// Heading in `--help` and `docs/flags.md`.
     pub title: &'static str,
-    /// Rows in their order.
+    /// The section's flags, in display order.
     pub flags: &'static [Flag],
 }
 
-/// All sections with all flags.
+/// The whole flag table, in display order.
 pub const SECTIONS: &[Section] = rows::SECTIONS;
 
-/// Returns the row of `name` (without dashes).
+/// Looks up a flag by its name, without leading dashes.
 pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
 /// Returns whether only Mainstay has the flag `name`.
 pub fn is_extension(name: &str) -> bool {
-    extensions::OURS.iter().any(|flag| flag.name == name)
+    extensions::MAINSTAY_FLAGS.iter().any(|flag| flag.name == name)
 }
 
-/// Returns all rows in their order.
+/// Iterates over all flags in display order.
+// RENAME all=all_flags
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     SECTIONS.iter().flat_map(|section| section.flags)
 }
 
-/// Returns the environment variable for the name of a flag.
+/// Converts a flag name such as `data-dir` to its environment variable, `ETCD_DATA_DIR`.
+// RENAME variable_of=env_var_name
 pub fn variable_of(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Deprecated flags, and the warnings of etcd 3.7 for them. Tools search logs for the first one.
+/// Deprecated flags with their etcd 3.7 warnings. Some tools search the log for the first warning.
+// RENAME DEPRECATED=DEPRECATED_FLAGS
 pub const DEPRECATED: &[(&str, &str)] = &[
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (

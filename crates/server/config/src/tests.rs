@@ -1,9 +1,9 @@
-//! Tests for the table of flags, for transcripts of command lines in `testdata/`, and that no input
-//! makes the parser panic.
+//! Tests of the flag table, transcript tests, and property tests that no input causes a panic.
 //!
-//! A block of a transcript begins with the lines of a file `conf.yaml` (after `| `). The next line
-//! is the command: `$ VAR=x etcd --flag`. The result follows: notices, and the fields that differ
-//! from those of `etcd` without flags. `UPDATE=1` writes the results again.
+//! Each block of a transcript in `testdata/` starts with the contents of `conf.yaml`, if any, on
+//! lines prefixed with `| `. Next comes the command, such as `$ VAR=x etcd --flag`, and then the
+//! expected result: the notices, and the fields that differ from the default configuration. Run
+//! with `UPDATE=1` to regenerate the results.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,7 +16,7 @@ use crate::renamed_flags::{REMOVED, RENAMED, Replacement};
 use crate::settings::Value;
 use crate::table::{Kind, SECTIONS, Status};
 
-fn load_with(args: &[String], env: &[(String, String)], yaml: &str) -> Loaded {
+fn load_sources(args: &[String], env: &[(String, String)], yaml: &str) -> Loaded {
     load(&Input {
         args,
         env,
@@ -29,72 +29,82 @@ fn load_with(args: &[String], env: &[(String, String)], yaml: &str) -> Loaded {
 }
 
 /// Splits a line into words. Quotes (`'...'`) keep spaces within a word.
-fn words(line: &str) -> Vec<String> {
-    let mut out = vec![];
+fn split_shell_words(line: &str) -> Vec<String> {
+    let mut words = vec![];
     let mut word = String::new();
-    let mut begun = false;
-    let mut quoted = false;
+    let mut is_in_word = false;
+    let mut is_quoted = false;
+
     for c in line.chars() {
         match c {
-            '\'' => (quoted, begun) = (!quoted, true),
-            ' ' if !quoted => {
-                if std::mem::take(&mut begun) {
-                    out.push(std::mem::take(&mut word));
+            '\'' => {
+                is_quoted = !is_quoted;
+                is_in_word = true;
+            }
+            ' ' if !is_quoted => {
+                if is_in_word {
+                    words.push(std::mem::take(&mut word));
+                    is_in_word = false;
                 }
             }
             _ => {
                 word.push(c);
-                begun = true;
+                is_in_word = true;
             }
         }
     }
-    if begun {
-        out.push(word);
+
+    if is_in_word {
+        words.push(word);
     }
-    out
+    words
 }
 
-fn run(line: &str, yaml: &str) -> Loaded {
-    let words = words(line);
-    let at = words.iter().position(|word| word == "etcd").expect("a line runs etcd");
-    let pair = |word: &String| {
+/// Loads the configuration for `VAR=x etcd --flag`, with `yaml` as the contents of `conf.yaml`.
+fn run_command(command: &str, yaml: &str) -> Loaded {
+    let words = split_shell_words(command);
+    let binary_index = words.iter().position(|word| word == "etcd").expect("the command runs etcd");
+    let parse_assignment = |word: &String| {
         let (name, value) = word.split_once('=').expect("NAME=value before etcd");
         (name.to_owned(), value.to_owned())
     };
-    let env: Vec<_> = words[..at].iter().map(pair).collect();
-    load_with(&words[at + 1..], &env, yaml)
+    let env: Vec<_> = words[..binary_index].iter().map(parse_assignment).collect();
+
+    load_sources(&words[binary_index + 1..], &env, yaml)
 }
 
-fn config_of(line: &str) -> Config {
-    match run(line, "") {
+fn expect_config(command: &str) -> Config {
+    match run_command(command, "") {
         Loaded::Run { config, .. } => *config,
-        other => panic!("{line}: {other:?}"),
+        other => panic!("{command}: {other:?}"),
     }
 }
 
 /// Returns the top-level fields of a configuration, each on one line.
-fn fields(config: &Config) -> BTreeMap<String, String> {
-    let mut out = BTreeMap::new();
-    let mut name = String::new();
+fn format_fields(config: &Config) -> BTreeMap<String, String> {
+    let mut fields = BTreeMap::new();
+    let mut current_field = String::new();
     for line in format!("{config:#?}").lines().filter(|line| line.starts_with("    ")) {
-        if let Some((field, rest)) = line[4..].split_once(": ")
+        if let Some((field, value)) = line[4..].split_once(": ")
             && !line[4..].starts_with(' ')
         {
-            name = field.to_owned();
-            out.insert(name.clone(), rest.to_owned());
-        } else if let Some(text) = out.get_mut(&name) {
-            text.push(' ');
-            text.push_str(line.trim());
+            current_field = field.to_owned();
+            fields.insert(current_field.clone(), value.to_owned());
+        } else if let Some(value) = fields.get_mut(&current_field) {
+            value.push(' ');
+            value.push_str(line.trim());
         }
     }
-    out.into_iter().map(|(k, v)| (k, v.trim_end_matches(',').to_owned())).collect()
+
+    fields.into_iter().map(|(name, value)| (name, value.trim_end_matches(',').to_owned())).collect()
 }
 
-fn answer(line: &str, yaml: &str) -> String {
-    let mut out = String::new();
-    let (notices, end) = match run(line, yaml) {
+/// Runs `command`, and formats the result as it appears in a transcript.
+fn format_command_result(command: &str, yaml: &str) -> String {
+    let mut output = String::new();
+    let (notices, summary) = match run_command(command, yaml) {
         Loaded::Print { code, stdout, stderr } => {
-            let first = |text: &str| {
+            let strip_usage = |text: &str| {
                 text.lines()
                     .take_while(|line| !line.starts_with("Usage"))
                     .collect::<Vec<_>>()
@@ -102,94 +112,118 @@ fn answer(line: &str, yaml: &str) -> String {
             };
             (
                 vec![],
-                format!("exit {code} stdout={:?} stderr={:?}\n", first(&stdout), first(&stderr)),
+                format!(
+                    "exit {code} stdout={:?} stderr={:?}\n",
+                    strip_usage(&stdout),
+                    strip_usage(&stderr)
+                ),
             )
         }
         Loaded::Refused { invalid, notices } => (notices, format!("refused: {invalid}\n")),
         Loaded::Run { config, notices } => {
-            let bare = fields(&config_of("etcd"));
-            let changed = fields(&config).into_iter().filter(|(k, v)| bare.get(k) != Some(v));
-            let lines = changed.map(|(k, v)| format!("  {k}: {v}\n")).collect::<String>();
+            let default_fields = format_fields(&expect_config("etcd"));
+            let changed_fields = format_fields(&config)
+                .into_iter()
+                .filter(|(name, value)| default_fields.get(name) != Some(value));
+            let lines = changed_fields
+                .map(|(name, value)| format!("  {name}: {value}\n"))
+                .collect::<String>();
             (notices, format!("run\n{lines}"))
         }
     };
+
     for notice in &notices {
-        let _ = writeln!(out, "{notice:?}");
+        let _ = writeln!(output, "{notice:?}");
     }
-    out + &end
+    output + &summary
 }
 
-fn check_file(path: &Path, current: &str) {
+fn assert_golden_file(path: &Path, actual: &str) {
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(path, current).unwrap();
+        std::fs::write(path, actual).unwrap();
     }
-    let kept = std::fs::read_to_string(path).unwrap_or_default();
-    let differs = kept.lines().zip(current.lines()).find(|(a, b)| a != b);
+
+    let expected = std::fs::read_to_string(path).unwrap_or_default();
+    let first_difference = expected.lines().zip(actual.lines()).find(|(a, b)| a != b);
     assert!(
-        kept == current,
-        "{} is not current (UPDATE=1 rewrites it): {differs:?}",
+        expected == actual,
+        "{} is out of date (run with UPDATE=1 to regenerate it): {first_difference:?}",
         path.display()
     );
 }
 
-fn replay(path: &Path) {
-    let script = std::fs::read_to_string(path).unwrap();
-    let mut out = String::new();
+fn replay_transcript(path: &Path) {
+    let transcript = std::fs::read_to_string(path).unwrap();
+    let mut output = String::new();
     let mut yaml = String::new();
-    let mut lines = script.lines().peekable();
+
+    let mut lines = transcript.lines().peekable();
     while let Some(line) = lines.next() {
-        out.push_str(line);
-        out.push('\n');
-        if let Some(text) = line.strip_prefix("| ") {
-            yaml.push_str(text);
+        output.push_str(line);
+        output.push('\n');
+        if let Some(yaml_line) = line.strip_prefix("| ") {
+            yaml.push_str(yaml_line);
             yaml.push('\n');
         } else if let Some(command) = line.strip_prefix("$ ") {
+            // Skip the recorded result, which extends to the next blank line.
             while lines.peek().is_some_and(|line| !line.is_empty()) {
                 lines.next();
             }
-            out.push_str(&answer(command, &yaml));
+            output.push_str(&format_command_result(command, &yaml));
             yaml.clear();
         }
     }
-    check_file(path, &out);
+
+    assert_golden_file(path, &output);
 }
 
-fn here(path: &str) -> PathBuf {
+fn crate_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
 #[test]
-fn transcripts_hold() {
-    let mut paths: Vec<_> =
-        std::fs::read_dir(here("testdata")).unwrap().map(|entry| entry.unwrap().path()).collect();
+fn config_loading_matches_transcripts() {
+    let mut paths: Vec<_> = std::fs::read_dir(crate_path("testdata"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     paths.sort();
     assert!(paths.len() >= 6, "{paths:?}");
-    paths.iter().for_each(|path| replay(path));
+
+    for path in &paths {
+        replay_transcript(path);
+    }
 }
 
 #[test]
-fn the_document_of_flags_is_current() {
-    check_file(&here("../../../docs/flags.md"), &flags_markdown());
+fn flags_markdown_is_up_to_date() {
+    assert_golden_file(&crate_path("../../../docs/flags.md"), &flags_markdown());
 }
 
 #[test]
-fn every_row_is_sound() {
-    let mut seen = std::collections::BTreeSet::new();
+fn flag_table_has_unique_names_and_valid_defaults() {
+    let mut names = std::collections::BTreeSet::new();
     for section in SECTIONS {
         for flag in section.flags {
-            assert!(seen.insert(flag.name), "{} twice", flag.name);
+            assert!(names.insert(flag.name), "duplicate flag {}", flag.name);
+            // Panics if the default does not parse.
             settings::default_of(flag);
-            let ignored = flag.status == Status::Ignored;
-            assert_eq!(flag.help.is_empty(), ignored, "{}", flag.name);
+            let is_ignored = flag.status == Status::Ignored;
+            assert_eq!(flag.help.is_empty(), is_ignored, "{}", flag.name);
         }
     }
-    for row in RENAMED {
-        assert!(seen.insert(row.old), "{} twice", row.old);
-        if let Replacement::Flag(name) = row.new {
+
+    for flag in RENAMED {
+        assert!(names.insert(flag.old), "duplicate flag {}", flag.old);
+        if let Replacement::Flag(name) = flag.new {
             assert!(table::find(name).is_some(), "{name}");
         }
     }
-    assert!(REMOVED.iter().all(|row| seen.insert(row.name)));
+    assert!(REMOVED.iter().all(|flag| names.insert(flag.name)));
+}
+
+#[test]
+fn feature_gate_names_are_unique_and_round_trip() {
     assert_eq!(Gate::all().map(Gate::name).collect::<std::collections::BTreeSet<_>>().len(), 10);
     for gate in Gate::all() {
         assert_eq!(Gate::find(gate.name()), Some(gate));
@@ -197,56 +231,57 @@ fn every_row_is_sound() {
 }
 
 /// Returns a value that differs from the flag's default.
-fn other_value(flag: &table::Flag) -> &'static str {
+fn non_default_value(flag: &table::Flag) -> &'static str {
     match flag.kind {
-        Kind::Bool => unreachable!("flipped by the caller"),
+        Kind::Bool => unreachable!("the caller negates booleans"),
         Kind::Text | Kind::Words | Kind::WordSet => "other",
         Kind::Urls | Kind::Origins => "http://127.0.0.1:9",
         Kind::Uint | Kind::Uint32 | Kind::Int => "7",
         Kind::Duration => "7s",
-        Kind::Choice(choices) => choices.iter().find(|word| **word != flag.default).unwrap(),
+        Kind::Choice(choices) => choices.iter().find(|choice| **choice != flag.default).unwrap(),
         Kind::Gates => "AllAlpha=true",
     }
 }
 
-/// Flags without an effect cause a warning, unless nothing is missing without them.
 #[test]
-fn flags_without_effect_are_warned_about_when_something_is_missing() {
+fn unsupported_flags_warn_and_unneeded_flags_do_not() {
     for flag in table::all() {
         let value = match settings::default_of(flag) {
-            Value::Bool(on) => (!on).to_string(),
-            _ => other_value(flag).to_owned(),
+            Value::Bool(is_enabled) => (!is_enabled).to_string(),
+            _ => non_default_value(flag).to_owned(),
         };
-        let arg = run(&format!("etcd --{}={value}", flag.name), "");
-        let is_missing = match flag.status {
+        let outcome = run_command(&format!("etcd --{}={value}", flag.name), "");
+        let expects_warning = match flag.status {
             Status::Unsupported => true,
             Status::NotNeeded(_) => false,
             Status::Works | Status::Ignored => continue,
         };
-        let Loaded::Run { notices, .. } = arg else { panic!("{}: {arg:?}", flag.name) };
-        let named = notices.iter().any(|n| format!("{n:?}").contains("has no effect"));
-        assert_eq!(named, is_missing, "{}: {notices:?}", flag.name);
+
+        let Loaded::Run { notices, .. } = outcome else { panic!("{}: {outcome:?}", flag.name) };
+        let has_warning =
+            notices.iter().any(|notice| format!("{notice:?}").contains("has no effect"));
+        assert_eq!(has_warning, expects_warning, "{}: {notices:?}", flag.name);
     }
 }
 
-/// If a flag has the status `Works`, another value must change the configuration, or at least be
-/// checked.
+/// For each implemented flag, a non-default value must change the configuration or be rejected.
 #[test]
-fn working_flags_reach_the_configuration() {
-    // Used by the loader, or only checked by the rules.
-    let elsewhere = ["config-file", "version", "logger", "log-rotation-config-json"];
-    let works = table::all().filter(|flag| flag.status == Status::Works);
-    for flag in works.filter(|flag| !elsewhere.contains(&flag.name)) {
+fn every_supported_flag_affects_config() {
+    // These flags control loading, are only validated, or depend on another flag.
+    let exempt_flags = ["config-file", "version", "logger", "log-rotation-config-json"];
+    let supported_flags = table::all().filter(|flag| flag.status == Status::Works);
+    for flag in supported_flags.filter(|flag| !exempt_flags.contains(&flag.name)) {
         let value = match (flag.name, settings::default_of(flag)) {
-            (_, Value::Bool(on)) => (!on).to_string(),
+            (_, Value::Bool(is_enabled)) => (!is_enabled).to_string(),
             ("metrics", _) => "extensive".to_owned(),
-            _ => other_value(flag).to_owned(),
+            _ => non_default_value(flag).to_owned(),
         };
-        let traces = flag.name.starts_with("distributed-tracing-");
-        let line = format!("etcd --name=default --enable-distributed-tracing={traces}");
-        let bare = config_of(&line);
-        match run(&format!("{line} --{}={value}", flag.name), "") {
-            Loaded::Run { config, .. } => assert_ne!(*config, bare, "{}={value}", flag.name),
+
+        let needs_tracing = flag.name.starts_with("distributed-tracing-");
+        let command = format!("etcd --name=default --enable-distributed-tracing={needs_tracing}");
+        let base_config = expect_config(&command);
+        match run_command(&format!("{command} --{}={value}", flag.name), "") {
+            Loaded::Run { config, .. } => assert_ne!(*config, base_config, "{}={value}", flag.name),
             Loaded::Refused { .. } => {}
             other => panic!("{}: {other:?}", flag.name),
         }
@@ -254,17 +289,17 @@ fn working_flags_reach_the_configuration() {
 }
 
 #[test]
-fn the_greeting_is_short_and_says_where_things_are() {
-    let text = greeting(&config_of("etcd"), true);
-    assert!(text.lines().count() < 15 && text.contains("default.etcd"), "{text}");
-    assert!(text.contains("etcdctl put greeting hello"), "{text}");
+fn greeting_is_short_and_shows_data_dir_and_example() {
+    let message = greeting(&expect_config("etcd"), true);
+    assert!(message.lines().count() < 15 && message.contains("default.etcd"), "{message}");
+    assert!(message.contains("etcdctl put greeting hello"), "{message}");
 }
 
 /// Generates arguments that are often valid.
-fn argument() -> impl Strategy<Value = String> {
+fn argument_strategy() -> impl Strategy<Value = String> {
     let names: Vec<String> = table::all()
         .map(|flag| flag.name.to_owned())
-        .chain(RENAMED.iter().map(|row| row.old.to_owned()))
+        .chain(RENAMED.iter().map(|flag| flag.old.to_owned()))
         .collect();
     let value = prop_oneof![
         any::<String>(),
@@ -274,8 +309,10 @@ fn argument() -> impl Strategy<Value = String> {
         r"(http|unix|https)://[\[\]a-z0-9.:/]{0,12}(,[a-z:/0-9]{0,8})?",
         "[A-Za-z]{0,9}=(true|x)?",
     ];
+
     prop_oneof![
-        4 => (prop::sample::select(names), value).prop_map(|(n, v)| format!("--{n}={v}")),
+        4 => (prop::sample::select(names), value)
+            .prop_map(|(name, value)| format!("--{name}={value}")),
         1 => any::<String>(),
         1 => "-{0,3}[a-z=-]{0,6}",
     ]
@@ -283,53 +320,74 @@ fn argument() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn no_argument_panics(args in prop::collection::vec(argument(), 0..6)) {
-        if let Loaded::Run { config, .. } = load_with(&args, &[], "") {
+    fn arbitrary_arguments_do_not_panic(args in prop::collection::vec(argument_strategy(), 0..6)) {
+        if let Loaded::Run { config, .. } = load_sources(&args, &[], "") {
             let _ = greeting(&config, true);
         }
     }
 
     #[test]
-    fn no_variable_panics(args in prop::collection::vec(argument(), 0..4)) {
+    fn arbitrary_env_vars_do_not_panic(args in prop::collection::vec(argument_strategy(), 0..4)) {
         let env: Vec<_> = args
             .iter()
             .filter_map(|arg| arg.strip_prefix("--")?.split_once('='))
             .map(|(name, value)| (table::variable_of(name), value.to_owned()))
             .collect();
-        load_with(&[], &env, "");
+        load_sources(&[], &env, "");
     }
 
     #[test]
-    fn no_file_panics(args in prop::collection::vec(argument(), 0..5), noise in any::<String>()) {
-        let lines = args.iter().filter_map(|arg| arg.strip_prefix("--")?.split_once('='));
+    fn arbitrary_config_file_does_not_panic(
+        args in prop::collection::vec(argument_strategy(), 0..5),
+        noise in any::<String>(),
+    ) {
+        let entries = args.iter().filter_map(|arg| arg.strip_prefix("--")?.split_once('='));
         let mut yaml = String::new();
-        for (name, value) in lines {
+        for (name, value) in entries {
             let _ = writeln!(yaml, "{name}: {value}");
         }
         let args = ["--config-file=conf.yaml".to_owned()];
-        load_with(&args, &[], &yaml);
-        load_with(&args, &[], &(yaml + &noise));
+        load_sources(&args, &[], &yaml);
+        load_sources(&args, &[], &(yaml + &noise));
     }
 }
 
+// The next four tests cover unusual values, which must mean the same as in etcd 3.5.
+
 #[test]
-fn rare_values_mean_what_they_mean_in_3_5() {
-    assert_eq!(config_of("etcd --max-concurrent-streams=0").max_concurrent_streams, u32::MAX);
-    let urls = config_of("etcd --listen-metrics-urls=unix:/run/etcd.sock").listen_metrics_urls;
-    assert_eq!(urls[0].as_str(), "unix:///run/etcd.sock");
-    let log = config_of("etcd --log-outputs=file:///var/log/etcd.log").log;
-    assert_eq!(log.outputs, [LogOutput::File("/var/log/etcd.log".into())]);
-    let line = "etcd --auto-compaction-mode= --auto-compaction-retention=1";
-    assert_eq!(config_of(line).compaction.auto, AutoCompaction::Off);
-    assert!(answer(line, "").contains("--auto-compaction-retention=1 has no effect"));
+fn max_concurrent_streams_zero_means_unlimited() {
+    assert_eq!(expect_config("etcd --max-concurrent-streams=0").max_concurrent_streams, u32::MAX);
 }
 
 #[test]
-fn a_v2_proxy_does_not_start_as_a_member() {
-    let file = "etcd --config-file=conf.yaml";
-    for (line, yaml) in
-        [("ETCD_PROXY=on etcd", ""), (file, "proxy: 'readonly'"), (file, "proxy: on")]
-    {
-        assert!(matches!(run(line, yaml), Loaded::Refused { .. }), "{line} {yaml}");
+fn unix_listen_url_without_double_slash_is_normalized() {
+    let urls = expect_config("etcd --listen-metrics-urls=unix:/run/etcd.sock").listen_metrics_urls;
+    assert_eq!(urls[0].as_str(), "unix:///run/etcd.sock");
+}
+
+#[test]
+fn log_outputs_accepts_file_url() {
+    let log_config = expect_config("etcd --log-outputs=file:///var/log/etcd.log").log;
+    assert_eq!(log_config.outputs, [LogOutput::File("/var/log/etcd.log".into())]);
+}
+
+#[test]
+fn auto_compaction_retention_without_mode_is_ignored_with_warning() {
+    let command = "etcd --auto-compaction-mode= --auto-compaction-retention=1";
+    assert_eq!(expect_config(command).compaction.auto, AutoCompaction::Off);
+    assert!(
+        format_command_result(command, "").contains("--auto-compaction-retention=1 has no effect")
+    );
+}
+
+#[test]
+fn v2_proxy_mode_is_rejected_in_env_and_config_file() {
+    let file_command = "etcd --config-file=conf.yaml";
+    for (command, yaml) in [
+        ("ETCD_PROXY=on etcd", ""),
+        (file_command, "proxy: 'readonly'"),
+        (file_command, "proxy: on"),
+    ] {
+        assert!(matches!(run_command(command, yaml), Loaded::Refused { .. }), "{command} {yaml}");
     }
 }

@@ -1,4 +1,4 @@
-//! Builds the typed [`Config`] from values by name, and replaces zeros like etcd.
+//! Converts flag values to a typed [`Config`]. Fills in defaults where etcd treats zero as unset.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,161 +16,171 @@ use crate::os_text::to_path;
 use crate::settings::{Settings, Value};
 use crate::{Gates, Invalid, Notice, PrefixQuota, Url, ciphers, number, table};
 
-/// Values, and whether they came from a file.
+/// Typed access to flag values by name. The getters may panic if a flag is unknown or has another
+/// type, which would be a bug in this crate.
+// RENAME Source=FlagSource
 pub(crate) struct Source {
     pub(crate) settings: Settings,
+    /// Whether the values come from a configuration file, for which some of etcd's rules differ.
     pub(crate) is_file: bool,
 }
 
-/// Returns the address of this machine, if it has one.
-type Host<'a> = &'a dyn Fn() -> Option<IpAddr>;
+/// Callback that returns the source address of this machine's default route, if there is one.
+type DefaultHostFn<'a> = &'a dyn Fn() -> Option<IpAddr>;
 
-/// Builds the configuration.
+/// Converts the flag values, then derives the defaults that depend on other flags.
 ///
 /// # Errors
 ///
-/// A value has a valid form but no valid meaning.
+/// Fails if a value has the right type but is not allowed, such as a negative duration.
+// RENAME build=to_config
 pub(crate) fn build(
-    s: &Source,
-    host: Host<'_>,
+    source: &Source,
+    default_host: DefaultHostFn<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Config, Invalid> {
-    let config = settings(s, notices)?;
-    Ok(adjust_urls(config, s, host, notices))
+    let config = convert_flags(source, notices)?;
+    Ok(adjust_default_urls(config, source, default_host, notices))
 }
 
-/// Converts each setting on its own.
+/// Converts each flag to its field. The field order determines the order of errors and notices.
 #[expect(clippy::too_many_lines, reason = "one line for each flag")]
-fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
+fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
     Ok(Config {
-        name: s.text("name"),
-        data_dir: data_dir(s, notices),
-        wal_dir: s.path("wal-dir"),
-        snapshot_count: or_default(s.uint("snapshot-count"), 10_000),
-        snapshot_catchup_entries: or_default(s.uint("snapshot-catchup-entries"), 5_000),
-        heartbeat_interval: Duration::from_millis(s.uint("heartbeat-interval")),
-        election_timeout: Duration::from_millis(s.uint("election-timeout")),
-        initial_election_tick_advance: s.on("initial-election-tick-advance"),
-        listen_peer_urls: s.listen_urls("listen-peer-urls"),
-        listen_client_urls: s.listen_urls("listen-client-urls"),
-        listen_client_http_urls: s.listen_urls("listen-client-http-urls"),
-        listen_metrics_urls: s.listen_urls("listen-metrics-urls"),
-        initial_advertise_peer_urls: s.urls("initial-advertise-peer-urls"),
-        advertise_client_urls: s.urls("advertise-client-urls"),
-        initial_cluster: initial_cluster(s),
-        initial_cluster_state: cluster_state(s),
-        discovery: discovery(s)?,
-        discovery_url: s.text("discovery"),
-        discovery_proxy: s.text("discovery-proxy"),
-        discovery_srv: s.text("discovery-srv"),
-        discovery_srv_name: s.text("discovery-srv-name"),
-        force_new_cluster: s.on("force-new-cluster"),
-        initial_cluster_token: s.text("initial-cluster-token"),
-        initial_cluster_version: s.version()?,
-        hold_cluster_version: s.on("hold-cluster-version"),
-        peer_read_timeout: peer_timeout(s, "raft-read-timeout", notices)?,
-        peer_write_timeout: peer_timeout(s, "raft-write-timeout", notices)?,
-        max_snapshots: s.uint("max-snapshots"),
-        max_wals: s.uint("max-wals"),
-        backend: backend(s)?,
-        max_txn_ops: s.uint("max-txn-ops"),
-        max_request_bytes: s.uint("max-request-bytes"),
-        max_concurrent_streams: streams_max(s.uint32("max-concurrent-streams")),
-        keepalive: keepalive(s)?,
-        system: system(s)?,
-        enable_grpc_gateway: s.on("enable-grpc-gateway"),
-        enable_v2: s.on("enable-v2"),
-        gates: s.gates(),
-        pre_vote: s.on("pre-vote"),
-        strict_reconfig_check: s.on("strict-reconfig-check"),
-        max_learners: s.count_or("max-learners", 0)?,
-        compaction: compaction(s, notices)?,
-        watch_progress_notify_interval: s.duration_or("watch-progress-notify-interval", 600_000)?,
-        corrupt_check_time: s.duration("corrupt-check-time")?,
-        compact_hash_check_time: s.duration("compact-hash-check-time")?,
-        downgrade_check_time: s.duration("downgrade-check-time")?,
-        old_members_with_auth: s.on("unsafe-old-members-with-auth"),
-        repair_from_peers: s.on("repair-from-peers"),
-        max_round_interval: s.duration("max-round-interval")?,
-        archive: archive(s)?,
-        scrub: scrub(s)?,
-        lease_checkpoint_interval: s.duration("lease-checkpoint-interval")?,
-        warning_apply_duration: s.duration("warning-apply-duration")?,
-        warning_unary_request_duration: s.duration_or("warning-unary-request-duration", 300)?,
-        client_tls: s.tls("", notices),
-        peer_tls: s.tls("peer-", notices),
-        self_signed_cert_validity: s.uint("self-signed-cert-validity"),
-        cors: s.words("cors"),
-        host_whitelist: hosts(s.words("host-whitelist")),
-        tls_min_version: tls_version(&s.text("tls-min-version"))?.unwrap_or(TlsVersion::Tls12),
-        tls_max_version: tls_version(&s.text("tls-max-version"))?,
-        cipher_suites: cipher_suites(s, notices)?,
-        auth: auth(s, notices),
-        log: log(s, notices)?,
-        audit: audit(s)?,
-        metrics_extensive: s.text("metrics") == "extensive",
-        insight: s.on("insight"),
-        prefix_quota: prefix_quota(s)?,
-        enable_pprof: s.on("enable-pprof"),
-        tracing: tracing(s),
-        all_defaults: s.settings.is_empty(),
+        name: source.text("name"),
+        data_dir: read_data_dir(source, notices),
+        wal_dir: source.path("wal-dir"),
+        snapshot_count: default_if_zero(source.get_u64("snapshot-count"), 10_000),
+        snapshot_catchup_entries: default_if_zero(
+            source.get_u64("snapshot-catchup-entries"),
+            5_000,
+        ),
+        heartbeat_interval: Duration::from_millis(source.get_u64("heartbeat-interval")),
+        election_timeout: Duration::from_millis(source.get_u64("election-timeout")),
+        initial_election_tick_advance: source.on("initial-election-tick-advance"),
+        listen_peer_urls: source.listen_urls("listen-peer-urls"),
+        listen_client_urls: source.listen_urls("listen-client-urls"),
+        listen_client_http_urls: source.listen_urls("listen-client-http-urls"),
+        listen_metrics_urls: source.listen_urls("listen-metrics-urls"),
+        initial_advertise_peer_urls: source.urls("initial-advertise-peer-urls"),
+        advertise_client_urls: source.urls("advertise-client-urls"),
+        initial_cluster: read_initial_cluster(source),
+        initial_cluster_state: read_cluster_state(source),
+        discovery: read_discovery_config(source)?,
+        discovery_url: source.text("discovery"),
+        discovery_proxy: source.text("discovery-proxy"),
+        discovery_srv: source.text("discovery-srv"),
+        discovery_srv_name: source.text("discovery-srv-name"),
+        force_new_cluster: source.on("force-new-cluster"),
+        initial_cluster_token: source.text("initial-cluster-token"),
+        initial_cluster_version: source.read_initial_cluster_version()?,
+        hold_cluster_version: source.on("hold-cluster-version"),
+        peer_read_timeout: read_peer_timeout(source, "raft-read-timeout", notices)?,
+        peer_write_timeout: read_peer_timeout(source, "raft-write-timeout", notices)?,
+        max_snapshots: source.get_u64("max-snapshots"),
+        max_wals: source.get_u64("max-wals"),
+        backend: read_backend_config(source)?,
+        max_txn_ops: source.get_u64("max-txn-ops"),
+        max_request_bytes: source.get_u64("max-request-bytes"),
+        max_concurrent_streams: normalize_stream_limit(source.get_u32("max-concurrent-streams")),
+        keepalive: read_keepalive_config(source)?,
+        system: read_system_config(source)?,
+        enable_grpc_gateway: source.on("enable-grpc-gateway"),
+        enable_v2: source.on("enable-v2"),
+        gates: source.gates(),
+        pre_vote: source.on("pre-vote"),
+        strict_reconfig_check: source.on("strict-reconfig-check"),
+        max_learners: source.get_count_or("max-learners", 0)?,
+        compaction: read_compaction_config(source, notices)?,
+        watch_progress_notify_interval: source
+            .get_duration_or("watch-progress-notify-interval", 600_000)?,
+        corrupt_check_time: source.get_duration("corrupt-check-time")?,
+        compact_hash_check_time: source.get_duration("compact-hash-check-time")?,
+        downgrade_check_time: source.get_duration("downgrade-check-time")?,
+        old_members_with_auth: source.on("unsafe-old-members-with-auth"),
+        repair_from_peers: source.on("repair-from-peers"),
+        max_round_interval: source.get_duration("max-round-interval")?,
+        archive: read_archive_config(source)?,
+        scrub: read_scrub_config(source)?,
+        lease_checkpoint_interval: source.get_duration("lease-checkpoint-interval")?,
+        warning_apply_duration: source.get_duration("warning-apply-duration")?,
+        warning_unary_request_duration: source
+            .get_duration_or("warning-unary-request-duration", 300)?,
+        client_tls: source.read_tls_files("", notices),
+        peer_tls: source.read_tls_files("peer-", notices),
+        self_signed_cert_validity: source.get_u64("self-signed-cert-validity"),
+        cors: source.words("cors"),
+        host_whitelist: normalize_host_whitelist(source.words("host-whitelist")),
+        tls_min_version: parse_tls_version(&source.text("tls-min-version"))?
+            .unwrap_or(TlsVersion::Tls12),
+        tls_max_version: parse_tls_version(&source.text("tls-max-version"))?,
+        cipher_suites: read_cipher_suites(source, notices)?,
+        auth: read_auth_config(source, notices),
+        log: read_log_config(source, notices)?,
+        audit: read_audit_config(source)?,
+        metrics_extensive: source.text("metrics") == "extensive",
+        insight: source.on("insight"),
+        prefix_quota: read_prefix_quota(source)?,
+        enable_pprof: source.on("enable-pprof"),
+        tracing: read_tracing_config(source),
+        all_defaults: source.settings.is_empty(),
     })
 }
 
-fn auth(source: &Source, notices: &mut Vec<Notice>) -> AuthConfig {
+fn read_auth_config(source: &Source, notices: &mut Vec<Notice>) -> AuthConfig {
     AuthConfig {
-        bcrypt_cost: bcrypt_cost(source.uint("bcrypt-cost"), notices),
+        bcrypt_cost: normalize_bcrypt_cost(source.get_u64("bcrypt-cost"), notices),
         token: source.text("auth-token"),
-        token_ttl: Duration::from_secs(source.uint("auth-token-ttl")),
+        token_ttl: Duration::from_secs(source.get_u64("auth-token-ttl")),
     }
 }
 
 /// Returns the configured directory, or `NAME.etcd` by default.
-fn data_dir(source: &Source, notices: &mut Vec<Notice>) -> PathBuf {
-    match source.text("data-dir") {
-        empty if empty.is_empty() => {
-            let dir = format!("{}.etcd", source.text("name"));
-            notices.push(Notice::warn(format!("'data-dir' was empty; using default {dir}")));
-            to_path(&dir)
-        }
-        dir => to_path(&dir),
+fn read_data_dir(source: &Source, notices: &mut Vec<Notice>) -> PathBuf {
+    let mut dir = source.text("data-dir");
+    if dir.is_empty() {
+        dir = format!("{}.etcd", source.text("name"));
+        notices.push(Notice::warn(format!("'data-dir' was empty; using default {dir}")));
     }
+    to_path(&dir)
 }
 
 /// Returns the configured list of members, or the default. The default is dropped if discovery is
 /// configured.
-fn initial_cluster(source: &Source) -> String {
-    let given = source.text("initial-cluster");
-    let mut discoveries = vec!["discovery-srv", "discovery"];
-    // In a configuration file, etcd ignores this one.
+fn read_initial_cluster(source: &Source) -> String {
+    let initial_cluster = source.text("initial-cluster");
+
+    let mut discovery_flags = vec!["discovery-srv", "discovery"];
+    // In a configuration file, etcd does not count this flag as enabling discovery.
     if !source.is_file {
-        discoveries.push("discovery-srv-name");
+        discovery_flags.push("discovery-srv-name");
     }
-    let discovers = discoveries.into_iter().any(|name| !source.text(name).is_empty())
+    let uses_discovery = discovery_flags.into_iter().any(|name| !source.text(name).is_empty())
         || !source.words("discovery-endpoints").is_empty();
+
     let is_default = if source.is_file {
-        given == INITIAL_CLUSTER_DEFAULT
+        initial_cluster == INITIAL_CLUSTER_DEFAULT
     } else {
         !source.settings.is_set("initial-cluster")
     };
-    if discovers && is_default { String::new() } else { given }
+    if uses_discovery && is_default { String::new() } else { initial_cluster }
 }
 
-fn cluster_state(source: &Source) -> ClusterState {
+fn read_cluster_state(source: &Source) -> ClusterState {
     match source.text("initial-cluster-state").as_str() {
         "existing" => ClusterState::Existing,
         _ => ClusterState::New,
     }
 }
 
-fn discovery(source: &Source) -> Result<DiscoveryConfig, Invalid> {
+fn read_discovery_config(source: &Source) -> Result<DiscoveryConfig, Invalid> {
     Ok(DiscoveryConfig {
         endpoints: source.words("discovery-endpoints"),
         token: source.text("discovery-token"),
-        dial_timeout: source.duration("discovery-dial-timeout")?,
-        request_timeout: source.duration("discovery-request-timeout")?,
-        keepalive_time: source.duration("discovery-keepalive-time")?,
-        keepalive_timeout: source.duration("discovery-keepalive-timeout")?,
+        dial_timeout: source.get_duration("discovery-dial-timeout")?,
+        request_timeout: source.get_duration("discovery-request-timeout")?,
+        keepalive_time: source.get_duration("discovery-keepalive-time")?,
+        keepalive_timeout: source.get_duration("discovery-keepalive-timeout")?,
         insecure_transport: source.on("discovery-insecure-transport"),
         insecure_skip_verify: source.on("discovery-insecure-skip-tls-verify"),
         cert: source.path("discovery-cert"),
@@ -182,61 +192,64 @@ fn discovery(source: &Source) -> Result<DiscoveryConfig, Invalid> {
 }
 
 /// Returns the timeout for connections between members. As in etcd, the minimum is 5 s.
-fn peer_timeout(
+fn read_peer_timeout(
     source: &Source,
     name: &str,
     notices: &mut Vec<Notice>,
 ) -> Result<Duration, Invalid> {
-    let given = source.duration(name)?;
-    if given < PEER_TIMEOUT_MIN {
-        let text = format!(
+    let timeout = source.get_duration(name)?;
+    if timeout < PEER_TIMEOUT_MIN {
+        let message = format!(
             "{name} increased to minimum value: {}",
             number::format_std_duration(PEER_TIMEOUT_MIN)
         );
-        notices.push(Notice::Info(text));
+        notices.push(Notice::Info(message));
     }
-    Ok(given.max(PEER_TIMEOUT_MIN))
+    Ok(timeout.max(PEER_TIMEOUT_MIN))
 }
 
-/// For Go's gRPC 0 means no limit. In HTTP/2 a limit of 0 would hold back every call.
-fn streams_max(given: u32) -> u32 {
-    if given == 0 { u32::MAX } else { given }
+/// In grpc-go, 0 means unlimited, whereas an HTTP/2 stream limit of 0 would block every call.
+fn normalize_stream_limit(limit: u32) -> u32 {
+    if limit == 0 { u32::MAX } else { limit }
 }
 
-/// As in etcd, an empty text stands for one host with an empty name.
-fn hosts(given: Vec<String>) -> Vec<String> {
-    if given.is_empty() { vec![String::new()] } else { given }
+/// As in etcd, an empty flag value stands for a single host with an empty name.
+fn normalize_host_whitelist(hosts: Vec<String>) -> Vec<String> {
+    if hosts.is_empty() { vec![String::new()] } else { hosts }
 }
 
-fn backend(source: &Source) -> Result<BackendConfig, Invalid> {
+fn read_backend_config(source: &Source) -> Result<BackendConfig, Invalid> {
     Ok(BackendConfig {
         quota_bytes: match source.int("quota-backend-bytes") {
             0 => Some(QUOTA_BYTES_DEFAULT),
             bytes => u64::try_from(bytes).ok(),
         },
-        batch_interval: source.duration_or("backend-batch-interval", 100)?,
-        batch_interval_max: source.duration_or("backend-batch-interval", 3_000)?,
-        batch_limit: source.count_or("backend-batch-limit", 10_000)?,
-        quota_auto_disarm_percent: source.uint("quota-auto-disarm-percent"),
-        disk_reserve_megabytes: source.uint("disk-reserve-megabytes"),
-        bootstrap_defrag_threshold_megabytes: source.uint("bootstrap-defrag-threshold-megabytes"),
+        batch_interval: source.get_duration_or("backend-batch-interval", 100)?,
+        batch_interval_max: source.get_duration_or("backend-batch-interval", 3_000)?,
+        batch_limit: source.get_count_or("backend-batch-limit", 10_000)?,
+        quota_auto_disarm_percent: source.get_u64("quota-auto-disarm-percent"),
+        disk_reserve_megabytes: source.get_u64("disk-reserve-megabytes"),
+        bootstrap_defrag_threshold_megabytes: source
+            .get_u64("bootstrap-defrag-threshold-megabytes"),
     })
 }
 
-fn archive(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
-    let text = |name| Some(source.text(name)).filter(|text| !text.is_empty());
-    let Some(url) = text("archive-url") else {
-        let mut tuned = table::all().filter(|flag| flag.name.starts_with("archive-"));
-        return match tuned.find(|it| it.name != "archive-url" && source.settings.is_set(it.name)) {
+fn read_archive_config(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
+    let Some(url) = source.get_optional_string("archive-url") else {
+        let mut archive_flags = table::all()
+            .filter(|flag| flag.name.starts_with("archive-") && flag.name != "archive-url");
+        return match archive_flags.find(|flag| source.settings.is_set(flag.name)) {
             Some(flag) => Err(Invalid(format!("--{} needs --archive-url", flag.name))),
             None => Ok(None),
         };
     };
-    let interval = source.duration("archive-interval")?;
+
+    let interval = source.get_duration("archive-interval")?;
     if !(Duration::from_millis(10)..=Duration::from_secs(3600)).contains(&interval) {
         return Err(Invalid("--archive-interval must be between 10ms and 1h".to_owned()));
     }
-    let restore = match text("archive-restore").as_deref() {
+
+    let restore = match source.get_optional_string("archive-restore").as_deref() {
         None => None,
         Some("if-empty") => Some(ArchiveRestore::IfEmpty),
         Some("required") => Some(ArchiveRestore::Required),
@@ -244,24 +257,28 @@ fn archive(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
             return Err(Invalid("--archive-restore must be if-empty or required".to_owned()));
         }
     };
+
     Ok(Some(ArchiveConfig {
         restore,
         follow: source.on("archive-follow"),
         url,
-        config: text("archive-config").map(|path| to_path(&path)),
-        keys: text("archive-keys").map(|path| to_path(&path)),
+        config: source.path("archive-config"),
+        keys: source.path("archive-keys"),
         interval,
-        retention: source.duration("archive-retention")?,
-        log_bytes: source.uint("archive-log-megabytes").saturating_mul(1 << 20),
+        retention: source.get_duration("archive-retention")?,
+        log_bytes: source.get_u64("archive-log-megabytes").saturating_mul(1 << 20),
     }))
 }
 
-fn prefix_quota(source: &Source) -> Result<String, Invalid> {
-    let text = Some(source.text("prefix-quota")).filter(|it| PrefixQuota::parse_list(it).is_some());
-    text.ok_or_else(|| Invalid(format!("--prefix-quota must be {}", PrefixQuota::FORM)))
+fn read_prefix_quota(source: &Source) -> Result<String, Invalid> {
+    let quotas = source.text("prefix-quota");
+    if PrefixQuota::parse_list(&quotas).is_none() {
+        return Err(Invalid(format!("--prefix-quota must be {}", PrefixQuota::FORM)));
+    }
+    Ok(quotas)
 }
 
-fn tracing(source: &Source) -> Option<TracingConfig> {
+fn read_tracing_config(source: &Source) -> Option<TracingConfig> {
     source.on("enable-distributed-tracing").then(|| TracingConfig {
         address: source.text("distributed-tracing-address"),
         service_name: source.text("distributed-tracing-service-name"),
@@ -270,206 +287,237 @@ fn tracing(source: &Source) -> Option<TracingConfig> {
     })
 }
 
-fn scrub(source: &Source) -> Result<ScrubConfig, Invalid> {
+fn read_scrub_config(source: &Source) -> Result<ScrubConfig, Invalid> {
     Ok(ScrubConfig {
-        period: source.duration("scrub-period")?,
-        rate_megabytes: source.uint("scrub-rate"),
+        period: source.get_duration("scrub-period")?,
+        rate_megabytes: source.get_u64("scrub-rate"),
     })
 }
 
-fn keepalive(source: &Source) -> Result<KeepaliveConfig, Invalid> {
+fn read_keepalive_config(source: &Source) -> Result<KeepaliveConfig, Invalid> {
     Ok(KeepaliveConfig {
-        // Go's gRPC replaces 0 by this default.
-        min_time: source.duration_or("grpc-keepalive-min-time", 300_000)?,
-        interval: source.duration("grpc-keepalive-interval")?,
-        timeout: source.duration("grpc-keepalive-timeout")?,
+        // grpc-go replaces 0 with its default of five minutes.
+        min_time: source.get_duration_or("grpc-keepalive-min-time", 300_000)?,
+        interval: source.get_duration("grpc-keepalive-interval")?,
+        timeout: source.get_duration("grpc-keepalive-timeout")?,
     })
 }
 
-fn system(source: &Source) -> Result<SystemConfig, Invalid> {
+fn read_system_config(source: &Source) -> Result<SystemConfig, Invalid> {
     Ok(SystemConfig {
-        limits: source.text("limits").parse().map_err(|e| Invalid(format!("--limits: {e}")))?,
+        limits: source
+            .text("limits")
+            .parse()
+            .map_err(|error| Invalid(format!("--limits: {error}")))?,
         memory_mlock: source.on("memory-mlock"),
         reuse_port: source.on("socket-reuse-port"),
         no_fsync: source.on("unsafe-no-fsync"),
     })
 }
 
-fn compaction(source: &Source, notices: &mut Vec<Notice>) -> Result<CompactionConfig, Invalid> {
+fn read_compaction_config(
+    source: &Source,
+    notices: &mut Vec<Notice>,
+) -> Result<CompactionConfig, Invalid> {
     let mode = source.text("auto-compaction-mode");
     let retention = source.text("auto-compaction-retention");
     Ok(CompactionConfig {
-        auto: auto_compaction(&mode, &retention, notices)?,
-        batch_limit: source.count_or("compaction-batch-limit", 1_000)?,
-        sleep_interval: source.duration_or("compaction-sleep-interval", 10)?,
+        auto: parse_auto_compaction(&mode, &retention, notices)?,
+        batch_limit: source.get_count_or("compaction-batch-limit", 1_000)?,
+        sleep_interval: source.get_duration_or("compaction-sleep-interval", 10)?,
     })
 }
 
-/// Adjusts URLs like etcd. A member that listens on all addresses advertises the machine's address
-/// instead of the default. The default initial cluster gets the member's name. If listeners are
-/// configured explicitly, there is no default advertise URL.
-fn adjust_urls(
+/// Adjusts the default URLs as etcd does:
+///
+/// - Setting `--listen-client-urls` outside a file clears the default `--advertise-client-urls`.
+/// - A member that listens on `0.0.0.0` advertises the machine's address instead of `localhost`.
+/// - The default initial cluster takes the member's name and advertised peer URLs.
+fn adjust_default_urls(
     mut config: Config,
     source: &Source,
     default_host: &dyn Fn() -> Option<IpAddr>,
     notices: &mut Vec<Notice>,
 ) -> Config {
-    let set = |name| source.settings.is_set(name);
-    if !source.is_file && set("listen-client-urls") && !set("advertise-client-urls") {
+    let is_set = |name| source.settings.is_set(name);
+    if !source.is_file && is_set("listen-client-urls") && !is_set("advertise-client-urls") {
         config.advertise_client_urls.clear();
     }
-    let mut host = None;
-    for (listen, advertise, default) in [
+
+    // The default host is looked up at most once, and only if it is needed.
+    let mut cached_host = None;
+    for (listen_urls, advertise_urls, default_url) in [
         (&config.listen_peer_urls, &mut config.initial_advertise_peer_urls, PEER_URL_DEFAULT),
         (&config.listen_client_urls, &mut config.advertise_client_urls, CLIENT_URL_DEFAULT),
     ] {
-        let everywhere = listen.first().filter(|url| url.host() == "0.0.0.0");
-        if let (Some(listen), [only]) = (everywhere, advertise.as_slice())
-            && only.as_str() == default
-            && let Some(found) = *host.get_or_insert_with(default_host)
+        let wildcard_url = listen_urls.first().filter(|url| url.host() == "0.0.0.0");
+        if let Some(listen_url) = wildcard_url
+            && let [advertise_url] = advertise_urls.as_slice()
+            && advertise_url.as_str() == default_url
+            && let Some(address) = *cached_host.get_or_insert_with(default_host)
         {
-            // Keeps the scheme of the advertised URL, and takes the port of the listener.
-            let text = format!("http://{found}:{}", listen.port());
-            *advertise = Url::parse_list(&text).unwrap_or_else(|_| advertise.clone());
+            // Keep the scheme of the advertised URL, but use the listener's port.
+            let new_url = format!("http://{address}:{}", listen_url.port());
+            *advertise_urls = Url::parse_list(&new_url).unwrap_or_else(|_| advertise_urls.clone());
         }
     }
-    if let Some(Some(found)) = host {
-        notices.push(Notice::Info(format!("detected default host for advertise: {found}")));
+    if let Some(Some(address)) = cached_host {
+        notices.push(Notice::Info(format!("detected default host for advertise: {address}")));
     }
+
     if config.name != NAME_DEFAULT && config.initial_cluster == INITIAL_CLUSTER_DEFAULT {
         let name = if config.name.is_empty() { NAME_DEFAULT } else { &config.name };
-        let own = config.initial_advertise_peer_urls.iter().map(|url| format!("{name}={url}"));
-        config.initial_cluster = own.collect::<Vec<_>>().join(",");
+        let entries = config.initial_advertise_peer_urls.iter().map(|url| format!("{name}={url}"));
+        config.initial_cluster = entries.collect::<Vec<_>>().join(",");
     }
     config
 }
 
 impl Source {
     pub(crate) fn value(&self, name: &str) -> Value {
-        self.settings.value(table::find(name).expect("a test builds from every name asked for"))
+        self.settings.value(table::find(name).expect("flag is in the table"))
     }
 
+    // RENAME text=get_string
     pub(crate) fn text(&self, name: &str) -> String {
         match self.value(name) {
             Value::Text(text) => text,
-            other => unreachable!("{name} is a text, not {other:?}"),
+            other => unreachable!("expected a string for {name}, got {other:?}"),
         }
     }
 
+    fn get_optional_string(&self, name: &str) -> Option<String> {
+        Some(self.text(name)).filter(|text| !text.is_empty())
+    }
+
+    // RENAME on=get_bool
     pub(crate) fn on(&self, name: &str) -> bool {
         self.value(name) == Value::Bool(true)
     }
 
+    // RENAME words=get_list
     pub(crate) fn words(&self, name: &str) -> Vec<String> {
         match self.value(name) {
-            Value::Words(words) => words,
-            other => unreachable!("{name} is a list, not {other:?}"),
+            Value::Words(items) => items,
+            other => unreachable!("expected a list for {name}, got {other:?}"),
         }
     }
 
+    // RENAME urls=get_urls
     pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
         match self.value(name) {
             Value::Urls(urls) => urls,
-            other => unreachable!("{name} is a list of URLs, not {other:?}"),
+            other => unreachable!("expected URLs for {name}, got {other:?}"),
         }
     }
 
-    /// Returns the URLs of listeners, with `unix://PATH` in the place of `unix:PATH`.
+    /// Returns a list of listen URLs, with `unix:PATH` normalized to `unix://PATH`.
+    // RENAME listen_urls=get_listen_urls
     fn listen_urls(&self, name: &str) -> Vec<Url> {
-        let with_slashes = |url: &Url| {
+        let normalize_socket_url = |url: &Url| {
             let (scheme, _) = url.as_str().split_once(':')?;
             Url::parse(&format!("{scheme}://{}", url.socket_path()?)).ok()
         };
-        self.urls(name).into_iter().map(|url| with_slashes(&url).unwrap_or(url)).collect()
+        self.urls(name).into_iter().map(|url| normalize_socket_url(&url).unwrap_or(url)).collect()
     }
 
-    fn uint(&self, name: &str) -> u64 {
+    fn get_u64(&self, name: &str) -> u64 {
         match self.value(name) {
-            Value::Uint(n) => n,
-            other => unreachable!("{name} is unsigned, not {other:?}"),
+            Value::Uint(value) => value,
+            other => unreachable!("expected an unsigned integer for {name}, got {other:?}"),
         }
     }
 
-    fn uint32(&self, name: &str) -> u32 {
-        u32::try_from(self.uint(name)).expect("the parser bounds it")
+    fn get_u32(&self, name: &str) -> u32 {
+        u32::try_from(self.get_u64(name)).expect("the parser checked the range")
     }
 
+    // RENAME int=get_i64
     pub(crate) fn int(&self, name: &str) -> i64 {
         match self.value(name) {
-            Value::Int(n) => n,
-            other => unreachable!("{name} is signed, not {other:?}"),
+            Value::Int(value) => value,
+            other => unreachable!("expected a signed integer for {name}, got {other:?}"),
         }
     }
 
+    // RENAME gates=get_feature_gates
     fn gates(&self) -> Gates {
         match self.value("feature-gates") {
             Value::Gates(gates) => gates,
-            other => unreachable!("gates, not {other:?}"),
+            other => unreachable!("expected feature gates, got {other:?}"),
         }
     }
 
+    // RENAME path=get_path
     fn path(&self, name: &str) -> Option<PathBuf> {
-        Some(self.text(name)).filter(|text| !text.is_empty()).map(|path| to_path(&path))
+        self.get_optional_string(name).map(|path| to_path(&path))
     }
 
-    fn duration(&self, name: &str) -> Result<Duration, Invalid> {
+    /// Fails if the duration is negative, or if `--compact-hash-check-time` is zero.
+    fn get_duration(&self, name: &str) -> Result<Duration, Invalid> {
         let Value::Duration(nanos) = self.value(name) else { unreachable!("{name} is a duration") };
-        let least = i64::from(name == "compact-hash-check-time");
+        let allows_zero = name != "compact-hash-check-time";
         match u64::try_from(nanos) {
-            Ok(size) if nanos >= least => Ok(Duration::from_nanos(size)),
+            Ok(nanos) if nanos > 0 || allows_zero => Ok(Duration::from_nanos(nanos)),
             _ => {
-                let bound = if least > 0 { ">0" } else { ">=0" };
-                let shown = number::format_duration(nanos);
-                Err(Invalid(format!("--{name} must be {bound} (set to {shown})")))
+                let bound = if allows_zero { ">=0" } else { ">0" };
+                let duration_text = number::format_duration(nanos);
+                Err(Invalid(format!("--{name} must be {bound} (set to {duration_text})")))
             }
         }
     }
 
-    fn duration_or(&self, name: &str, default_millis: u64) -> Result<Duration, Invalid> {
-        let given = self.duration(name)?;
-        Ok(if given.is_zero() { Duration::from_millis(default_millis) } else { given })
+    /// Returns a duration, or `default_ms` milliseconds if it is zero.
+    fn get_duration_or(&self, name: &str, default_ms: u64) -> Result<Duration, Invalid> {
+        let duration = self.get_duration(name)?;
+        Ok(if duration.is_zero() { Duration::from_millis(default_ms) } else { duration })
     }
 
-    fn count_or(&self, name: &str, default: u64) -> Result<u64, Invalid> {
-        let given = self.int(name);
-        let count = u64::try_from(given)
-            .map_err(|_| Invalid(format!("--{name} must be >=0 (set to {given})")))?;
-        Ok(or_default(count, default))
+    /// Returns a count, or `default` if it is zero. Fails if it is negative.
+    fn get_count_or(&self, name: &str, default: u64) -> Result<u64, Invalid> {
+        let value = self.int(name);
+        let count = u64::try_from(value)
+            .map_err(|_| Invalid(format!("--{name} must be >=0 (set to {value})")))?;
+        Ok(default_if_zero(count, default))
     }
 
-    fn version(&self) -> Result<Version, Invalid> {
+    fn read_initial_cluster_version(&self) -> Result<Version, Invalid> {
         let text = self.text("initial-cluster-version");
-        text.parse().map_err(|e| Invalid(format!("--initial-cluster-version: {e}")))
+        text.parse().map_err(|error| Invalid(format!("--initial-cluster-version: {error}")))
     }
 
-    fn tls(&self, prefix: &str, notices: &mut Vec<Notice>) -> TlsFiles {
-        let path = |name: &str| self.path(&format!("{prefix}{name}"));
-        let cert = path("cert-file");
-        let key = path("key-file");
-        let wants_own = self.on(&format!("{prefix}auto-tls"));
-        let given = cert.is_some() || key.is_some();
-        // The names of these client flags begin with `client-`, unlike those of other client flags.
+    /// Reads the TLS flags for clients (`prefix` is empty) or peers (`prefix` is `peer-`).
+    fn read_tls_files(&self, prefix: &str, notices: &mut Vec<Notice>) -> TlsFiles {
+        let get_prefixed_path = |name: &str| self.path(&format!("{prefix}{name}"));
+        let cert = get_prefixed_path("cert-file");
+        let key = get_prefixed_path("key-file");
+
+        let wants_auto_tls = self.on(&format!("{prefix}auto-tls"));
+        let has_cert_or_key = cert.is_some() || key.is_some();
+        // The CRL and allowed-hostname flags have a `client-` prefix, unlike other client flags.
         let side = if prefix.is_empty() { "client" } else { "peer" };
-        if wants_own && given {
-            let text = format!("ignoring {side} auto TLS since certs given");
-            notices.push(Notice::warn(text));
+        if wants_auto_tls && has_cert_or_key {
+            let message = format!("ignoring {side} auto TLS since certs given");
+            notices.push(Notice::warn(message));
         }
+
         let files = TlsFiles {
             cert,
             key,
             crl: self.path(&format!("{side}-crl-file")),
-            auto: wants_own && !given,
-            trusted_ca: path("trusted-ca-file"),
+            auto: wants_auto_tls && !has_cert_or_key,
+            trusted_ca: get_prefixed_path("trusted-ca-file"),
             cert_auth: self.on(&format!("{prefix}client-cert-auth")),
             allowed_hostnames: self.words(&format!("{side}-cert-allowed-hostname")),
             ..TlsFiles::default()
         };
+
         if prefix.is_empty() {
             return files;
         }
         TlsFiles {
-            client_cert: path("client-cert-file"),
-            client_key: path("client-key-file"),
+            client_cert: get_prefixed_path("client-cert-file"),
+            client_key: get_prefixed_path("client-key-file"),
             allowed_cns: self.words("peer-cert-allowed-cn"),
             skip_client_san_verification: self.on("peer-skip-client-san-verification"),
             ..files
@@ -479,30 +527,31 @@ impl Source {
 
 /// Parses `--auto-compaction-retention` (server-flags 1). A bare number counts hours or revisions.
 /// Other values are durations, and in revision mode their nanoseconds are the number of revisions.
-fn auto_compaction(
+fn parse_auto_compaction(
     mode: &str,
     retention: &str,
     notices: &mut Vec<Notice>,
 ) -> Result<AutoCompaction, Invalid> {
     let retention = if retention.is_empty() { "0" } else { retention };
-    let bare = retention.parse::<i64>().ok().filter(|n| *n >= 0);
-    let given = |nanos: Option<i64>| {
+    let bare_number = retention.parse::<i64>().ok().filter(|n| *n >= 0);
+    let require_valid = |nanos: Option<i64>| {
         nanos.ok_or_else(|| {
             Invalid(format!(
                 "error parsing CompactionRetention: time: invalid duration {retention:?}"
             ))
         })
     };
-    let number = match (bare, mode) {
-        (Some(hours), "periodic") => given(hours.checked_mul(3_600_000_000_000))?,
+    let amount = match (bare_number, mode) {
+        (Some(hours), "periodic") => require_valid(hours.checked_mul(3_600_000_000_000))?,
         (Some(revisions), _) => revisions,
-        (None, _) => given(number::parse_duration(retention).ok())?,
+        (None, _) => require_valid(number::parse_duration(retention).ok())?,
     };
-    match (mode, u64::try_from(number)) {
+
+    match (mode, u64::try_from(amount)) {
         // etcd 3.5 starts without a mode as long as there is nothing to compact.
         ("" | "periodic" | "revision", Err(_) | Ok(0)) => Ok(AutoCompaction::Off),
         // Without a mode, etcd 3.5 ignores a bare number.
-        ("", _) if bare.is_some() => {
+        ("", _) if bare_number.is_some() => {
             notices.push(Notice::warn(format!(
                 "--auto-compaction-retention={retention} has no effect: set --auto-compaction-mode"
             )));
@@ -510,12 +559,12 @@ fn auto_compaction(
         }
         ("", _) => Err(Invalid("undefined auto-compaction-mode".to_owned())),
         ("periodic", Ok(nanos)) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
-        ("revision", Ok(_)) => Ok(AutoCompaction::Revision(number)),
+        ("revision", Ok(_)) => Ok(AutoCompaction::Revision(amount)),
         _ => Err(Invalid(format!("unknown auto-compaction-mode {mode:?}"))),
     }
 }
 
-fn tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
+fn parse_tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
     match text {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
@@ -526,9 +575,9 @@ fn tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
     }
 }
 
-/// Returns the suites for TLS 1.2, or `None` if none are configured. As in etcd, the minimum TLS
-/// version is checked before the names.
-fn cipher_suites(
+/// Returns the suites for TLS 1.2, or `None` if none are configured. As in etcd, a conflict with
+/// the minimum TLS version is reported before any invalid name.
+fn read_cipher_suites(
     source: &Source,
     notices: &mut Vec<Notice>,
 ) -> Result<Option<Vec<String>>, Invalid> {
@@ -537,13 +586,13 @@ fn cipher_suites(
         return Ok(None);
     }
     if source.text("tls-min-version") == "TLS1.3" {
-        let text = "cipher suites cannot be configured when only TLS1.3 is enabled";
-        return Err(Invalid(text.to_owned()));
+        let message = "cipher suites cannot be configured when only TLS1.3 is enabled";
+        return Err(Invalid(message.to_owned()));
     }
     ciphers::tls12_suites("cipher-suites", &names, notices).map(Some)
 }
 
-fn bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
+fn normalize_bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
     match u32::try_from(cost) {
         Ok(cost @ 4..=31) => cost,
         _ => {
@@ -555,36 +604,40 @@ fn bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
     }
 }
 
-fn log(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid> {
-    let wrong = |text: String| Err(Invalid(text));
+fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid> {
+    let reject = |message: String| Err(Invalid(message));
     match source.text("logger").as_str() {
         "zap" => {}
-        "capnslog" => return wrong("--logger=capnslog is removed in v3.5".to_owned()),
-        other => return wrong(format!("unknown logger option {other:?}")),
+        "capnslog" => return reject("--logger=capnslog is removed in v3.5".to_owned()),
+        other => return reject(format!("unknown logger option {other:?}")),
     }
-    let level = log_level(&source.text("log-level"))?;
+    let level = parse_log_level(&source.text("log-level"))?;
     let format = match source.text("log-format").as_str() {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
         other => {
-            return wrong(format!("unknown log format: {other}, supported values json, console"));
+            return reject(format!("unknown log format: {other}, supported values json, console"));
         }
     };
-    let mut names = source.words("log-outputs");
-    if names.is_empty() {
+
+    let mut output_names = source.words("log-outputs");
+    if output_names.is_empty() {
         if !source.is_file {
-            return wrong("--log-outputs must name an output".to_owned());
+            return reject("--log-outputs must name an output".to_owned());
         }
-        names.push("default".to_owned());
+        output_names.push("default".to_owned());
     }
-    if names.len() > 1 {
-        for alone in ["default", "systemd/journal"] {
-            if names.iter().any(|name| name == alone) {
-                return wrong(format!("multi logoutput for {alone:?} is not supported yet"));
+    if output_names.len() > 1 {
+        for exclusive_output in ["default", "systemd/journal"] {
+            if output_names.iter().any(|name| name == exclusive_output) {
+                return reject(format!(
+                    "multi logoutput for {exclusive_output:?} is not supported yet"
+                ));
             }
         }
     }
-    let outputs: Vec<LogOutput> = names
+
+    let outputs: Vec<LogOutput> = output_names
         .iter()
         .map(|name| match name.as_str() {
             "default" | "stderr" => LogOutput::Stderr,
@@ -593,111 +646,118 @@ fn log(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid>
             path => LogOutput::File(to_path(path.strip_prefix("file://").unwrap_or(path))),
         })
         .collect();
-    let rotation = match source.on("enable-log-rotation") {
-        false => None,
-        true if outputs.iter().filter(|out| matches!(out, LogOutput::File(_))).count() == 1 => {
-            Some(rotation(&source.text("log-rotation-config-json"), notices)?)
-        }
-        true => {
-            return wrong(
+
+    let rotation = if source.on("enable-log-rotation") {
+        let file_count =
+            outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
+        if file_count != 1 {
+            return reject(
                 "--log-outputs requires a single file path when --log-rotate-config-json is \
                  defined"
                     .to_owned(),
             );
         }
+        Some(parse_log_rotation(&source.text("log-rotation-config-json"), notices)?)
+    } else {
+        None
     };
     Ok(LogConfig { level, format, outputs, rotation })
 }
 
-/// Returns the level for [`LogConfig::level`]. As in etcd, upper and lower case are equal, and an
-/// empty text means `info`.
-fn log_level(text: &str) -> Result<String, Invalid> {
-    let lower = text.to_ascii_lowercase();
-    match lower.as_str() {
+/// Parses `--log-level`. As in etcd, it is case-insensitive, and an empty value means `info`.
+fn parse_log_level(text: &str) -> Result<String, Invalid> {
+    let level = text.to_ascii_lowercase();
+    match level.as_str() {
         "" => Ok("info".to_owned()),
         "warning" => Ok("warn".to_owned()),
-        "debug" | "info" | "warn" | "error" | "dpanic" | "panic" | "fatal" => Ok(lower),
+        "debug" | "info" | "warn" | "error" | "dpanic" | "panic" | "fatal" => Ok(level),
         _ => Err(Invalid(format!("unrecognized level: {text:?} (--log-level)"))),
     }
 }
 
-fn audit(source: &Source) -> Result<Option<AuditConfig>, Invalid> {
-    let text = |name| Some(source.text(name)).filter(|text| !text.is_empty());
-    let Some(path) = text("audit-log-path") else {
-        let tuned = table::all().filter(|flag| flag.name.starts_with("audit-"));
-        if let Some(flag) = tuned.into_iter().find(|flag| source.settings.is_set(flag.name)) {
+fn read_audit_config(source: &Source) -> Result<Option<AuditConfig>, Invalid> {
+    let Some(path) = source.path("audit-log-path") else {
+        let mut audit_flags = table::all().filter(|flag| flag.name.starts_with("audit-"));
+        if let Some(flag) = audit_flags.find(|flag| source.settings.is_set(flag.name)) {
             return Err(Invalid(format!("--{} needs --audit-log-path", flag.name)));
         }
         return Ok(None);
     };
-    let bytes_max = source.uint("audit-log-maxsize").saturating_mul(1 << 20);
-    let backups = source.uint("audit-log-maxbackup");
+
+    let bytes_max = source.get_u64("audit-log-maxsize").saturating_mul(1 << 20);
+    let max_backups = source.get_u64("audit-log-maxbackup");
     let rotation = (bytes_max > 0).then_some(LogRotation {
         bytes_max,
-        days_max: source.uint32("audit-log-maxage"),
-        backups_max: u32::try_from(backups).unwrap_or(u32::MAX),
+        days_max: source.get_u32("audit-log-maxage"),
+        backups_max: u32::try_from(max_backups).unwrap_or(u32::MAX),
         compress: false,
         local_time: false,
     });
-    let policy = text("audit-policy-file").map(|path| to_path(&path));
-    Ok(Some(AuditConfig { path: to_path(&path), policy, rotation }))
+    let policy = source.path("audit-policy-file");
+    Ok(Some(AuditConfig { path, policy, rotation }))
 }
 
 /// Parses `--log-rotation-config-json`, which contains the fields of Go's lumberjack: `maxsize` in
-/// MiB (0 means 100), `maxage` in days, `maxbackups`, `localtime` and `compress`. As in Go, the
-/// case of field names does not matter, and unknown fields are ignored.
-fn rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invalid> {
-    let wrong = |why: String| Invalid(format!("invalid log rotation configuration: {why}"));
-    let json: serde_json::Value = serde_json::from_str(text).map_err(|e| wrong(e.to_string()))?;
-    let map = json.as_object().ok_or_else(|| wrong("not an object".to_owned()))?;
-    let mut megabytes = 0;
-    let mut days = 0;
-    let mut backups = 0;
-    let mut compress = false;
-    let mut local_time = false;
-    for (name, value) in map.iter().filter(|(_, value)| !value.is_null()) {
-        let number =
-            || value.as_i64().ok_or_else(|| wrong(format!("{name} is not a whole number")));
-        let switch =
-            || value.as_bool().ok_or_else(|| wrong(format!("{name} is neither true nor false")));
+/// MiB (0 means 100), `maxage` in days, `maxbackups`, `localtime` and `compress`. As in Go, field
+/// names are case-insensitive, and unknown fields are ignored.
+fn parse_log_rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invalid> {
+    let make_error =
+        |reason: String| Invalid(format!("invalid log rotation configuration: {reason}"));
+    let json: serde_json::Value =
+        serde_json::from_str(text).map_err(|error| make_error(error.to_string()))?;
+    let fields = json.as_object().ok_or_else(|| make_error("not an object".to_owned()))?;
+
+    let mut size_mib = 0;
+    let mut max_age_days = 0;
+    let mut max_backups = 0;
+    let mut should_compress = false;
+    let mut uses_local_time = false;
+    for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+        let read_integer =
+            || value.as_i64().ok_or_else(|| make_error(format!("{name} is not a whole number")));
+        let read_bool = || {
+            value.as_bool().ok_or_else(|| make_error(format!("{name} is neither true nor false")))
+        };
         match name.to_ascii_lowercase().as_str() {
-            "maxsize" => megabytes = number()?,
-            "maxage" => days = number()?,
-            "maxbackups" => backups = number()?,
-            "compress" => compress = switch()?,
-            "localtime" => local_time = switch()?,
+            "maxsize" => size_mib = read_integer()?,
+            "maxage" => max_age_days = read_integer()?,
+            "maxbackups" => max_backups = read_integer()?,
+            "compress" => should_compress = read_bool()?,
+            "localtime" => uses_local_time = read_bool()?,
             _ => {}
         }
     }
-    if megabytes < 0 {
+
+    if size_mib < 0 {
         notices.push(Notice::warn(format!(
-            "a maxsize of {megabytes} in --log-rotation-config-json is not a valid size: the log \
+            "a maxsize of {size_mib} in --log-rotation-config-json is not a valid size: the log \
              file is never rotated (upstream etcd would log nothing at all)"
         )));
     }
-    // In both fields, negative values mean no limit, like 0.
-    let limit = |given: i64| u32::try_from(given.max(0)).unwrap_or(u32::MAX);
+
+    // A negative `maxage` or `maxbackups` means unlimited, as 0 does.
+    let clamp_to_u32 = |value: i64| u32::try_from(value.max(0)).unwrap_or(u32::MAX);
     Ok(LogRotation {
-        bytes_max: match u64::try_from(megabytes) {
-            Ok(megabytes) => or_default(megabytes, 100).saturating_mul(1 << 20),
+        bytes_max: match u64::try_from(size_mib) {
+            Ok(size_mib) => default_if_zero(size_mib, 100).saturating_mul(1 << 20),
             Err(_) => u64::MAX,
         },
-        days_max: limit(days),
-        backups_max: limit(backups),
-        compress,
-        local_time,
+        days_max: clamp_to_u32(max_age_days),
+        backups_max: clamp_to_u32(max_backups),
+        compress: should_compress,
+        local_time: uses_local_time,
     })
 }
 
-fn or_default(given: u64, default: u64) -> u64 {
-    if given == 0 { default } else { given }
+fn default_if_zero(value: u64, default: u64) -> u64 {
+    if value == 0 { default } else { value }
 }
 
 /// etcd's `DefaultConnReadTimeout` and `DefaultConnWriteTimeout`.
 const PEER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// etcd's default quota.
 const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
-/// etcd's default name.
+/// Default of `--name`.
 pub(crate) const NAME_DEFAULT: &str = "default";
 const INITIAL_CLUSTER_DEFAULT: &str = "default=http://localhost:2380";
 /// Default of `--initial-advertise-peer-urls`.

@@ -1,5 +1,5 @@
-//! Validation of the whole configuration: etcd's checks in etcd's order, with its texts. Then
-//! warnings about settings without an effect.
+//! Validates the configuration as a whole, and warns about settings that are risky or have no
+//! effect. etcd's checks run in the same order and produce the same messages as upstream.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,29 +13,32 @@ use crate::table::{self, Status};
 use crate::typed::{NAME_DEFAULT, Source};
 use crate::{Gate, Invalid, Notice, Url, number};
 
-/// Checks the rules that concern several values.
+/// Checks the rules that involve more than one flag, and adds warnings to `notices`.
 ///
 /// # Errors
 ///
-/// The first rule that is violated.
+/// Fails on the first rule that is violated.
+// RENAME check=validate_config
 pub(crate) fn check(
     config: &Config,
     source: &Source,
     notices: &mut Vec<Notice>,
 ) -> Result<(), Invalid> {
-    for (name, words) in table::DEPRECATED {
+    for (name, warning) in table::DEPRECATED {
         if source.settings.is_set(name) {
-            notices.push(Notice::warn(*words));
+            notices.push(Notice::warn(*warning));
         }
     }
-    listeners(config)?;
-    advertised(config)?;
-    bootstrap(config)?;
-    times(config)?;
-    features(config, source, notices)?;
-    tls(config, source, notices)?;
-    without_effect(source, notices);
-    sizes(config, notices);
+
+    check_listen_urls(config)?;
+    check_advertise_urls(config)?;
+    check_bootstrap_flags(config)?;
+    check_raft_timing(config)?;
+    check_features(config, source, notices)?;
+    check_tls(config, source, notices)?;
+
+    warn_about_unsupported_flags(source, notices);
+    warn_about_risky_values(config, notices);
     if config.name == NAME_DEFAULT {
         notices.push(Notice::warn(
             "it isn't recommended to use default name, please set a value for --name. Note that \
@@ -45,132 +48,150 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn wrong(text: impl Into<String>) -> Result<(), Invalid> {
-    Err(Invalid(text.into()))
+fn reject(message: impl Into<String>) -> Result<(), Invalid> {
+    Err(Invalid(message.into()))
 }
 
-/// Checks that listeners use an IP address or `localhost`, and no other host names.
-fn listeners(config: &Config) -> Result<(), Invalid> {
-    let lists = [
+/// Checks that the listen URLs are present, do not conflict, and use no hostname but `localhost`.
+fn check_listen_urls(config: &Config) -> Result<(), Invalid> {
+    let url_lists = [
         &config.listen_peer_urls,
         &config.listen_client_urls,
         &config.listen_client_http_urls,
         &config.listen_metrics_urls,
     ];
-    for url in lists.into_iter().flatten().filter(|url| url.socket_path().is_none()) {
+    for url in url_lists.into_iter().flatten().filter(|url| url.socket_path().is_none()) {
         if url.host() != "localhost" && url.host().parse::<IpAddr>().is_err() {
-            return wrong(format!("expected IP in URL for binding ({url})"));
+            return reject(format!("expected IP in URL for binding ({url})"));
         }
     }
+
     if config.listen_client_urls.is_empty() {
-        return wrong("--listen-client-urls must name at least one URL");
+        return reject("--listen-client-urls must name at least one URL");
     }
-    let address =
+
+    let to_bind_address =
         |url: &Url| (url.host().to_owned(), url.port(), url.socket_path().map(str::to_owned));
-    let both = |url: &&Url| {
-        // Port 0 stands for a different port each time.
-        let fixed = url.port() != 0 || url.socket_path().is_some();
-        fixed && config.listen_client_urls.iter().any(|other| address(other) == address(url))
+    let overlaps_client_url = |url: &&Url| {
+        // Port 0 never conflicts, because the OS assigns each listener its own port.
+        let is_fixed_address = url.port() != 0 || url.socket_path().is_some();
+        is_fixed_address
+            && config
+                .listen_client_urls
+                .iter()
+                .any(|client_url| to_bind_address(client_url) == to_bind_address(url))
     };
-    if let Some(url) = config.listen_client_http_urls.iter().find(both) {
-        return wrong(format!(
+    if let Some(url) = config.listen_client_http_urls.iter().find(overlaps_client_url) {
+        return reject(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
              {url}"
         ));
     }
+
     if config.listen_peer_urls.is_empty() {
-        return wrong("--listen-peer-urls must name at least one URL");
+        return reject("--listen-peer-urls must name at least one URL");
     }
     Ok(())
 }
 
-fn advertised(config: &Config) -> Result<(), Invalid> {
-    let nameless = |urls: &[Url]| {
+fn check_advertise_urls(config: &Config) -> Result<(), Invalid> {
+    let find_empty_host = |urls: &[Url]| {
         urls.iter().find(|url| url.socket_path().is_none() && url.host().is_empty()).cloned()
     };
-    let list = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
-    if let Some(url) = nameless(&config.initial_advertise_peer_urls) {
-        let all = list(&config.initial_advertise_peer_urls);
-        return wrong(format!(
-            "--initial-advertise-peer-urls {all:?} must be \"host:port\" (unexpected empty host ({url}))"
+    let join_urls = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
+
+    if let Some(url) = find_empty_host(&config.initial_advertise_peer_urls) {
+        let urls = join_urls(&config.initial_advertise_peer_urls);
+        return reject(format!(
+            "--initial-advertise-peer-urls {urls:?} must be \"host:port\" \
+             (unexpected empty host ({url}))"
         ));
     }
-    if let Some(url) = nameless(&config.advertise_client_urls) {
-        let all = list(&config.advertise_client_urls);
-        return wrong(format!(
-            "--advertise-client-urls {all:?} must be in the format \"host:port\", \
+    if let Some(url) = find_empty_host(&config.advertise_client_urls) {
+        let urls = join_urls(&config.advertise_client_urls);
+        return reject(format!(
+            "--advertise-client-urls {urls:?} must be in the format \"host:port\", \
              \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" (unexpected empty host ({url}))"
         ));
     }
     Ok(())
 }
 
-fn bootstrap(config: &Config) -> Result<(), Invalid> {
+fn check_bootstrap_flags(config: &Config) -> Result<(), Invalid> {
     let endpoints = &config.discovery.endpoints;
-    let has_url = !config.discovery_url.is_empty();
-    let methods = [
+    let uses_v2_discovery = !config.discovery_url.is_empty();
+    let bootstrap_methods = [
         !config.initial_cluster.is_empty(),
         !config.discovery_srv.is_empty(),
         !endpoints.is_empty(),
-        has_url,
+        uses_v2_discovery,
     ];
-    if methods.into_iter().filter(|on| *on).count() > 1 {
-        // The text is that of the etcd release with this flag.
-        let services = if has_url { "discovery" } else { "discovery-endpoints" };
-        return wrong(format!(
+    if bootstrap_methods.into_iter().filter(|is_used| *is_used).count() > 1 {
+        // Match the message of the etcd release that has the discovery flag in use.
+        let discovery_flag = if uses_v2_discovery { "discovery" } else { "discovery-endpoints" };
+        return reject(format!(
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
-             \"{services}\" or \"discovery-srv\""
+             \"{discovery_flag}\" or \"discovery-srv\""
         ));
     }
+
     if config.discovery.token.is_empty() != endpoints.is_empty() {
-        return wrong("both --discovery-token and --discovery-endpoints must be set");
+        return reject("both --discovery-token and --discovery-endpoints must be set");
     }
     if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
-        return wrong("--discovery-endpoints must not contain empty endpoints");
+        return reject("--discovery-endpoints must not contain empty endpoints");
     }
     Ok(())
 }
 
-fn times(config: &Config) -> Result<(), Invalid> {
-    let beat = config.heartbeat_interval.as_millis();
-    let election = config.election_timeout.as_millis();
-    if beat == 0 {
-        return wrong("--heartbeat-interval must be >0 (set to 0ms)");
+fn check_raft_timing(config: &Config) -> Result<(), Invalid> {
+    let heartbeat_ms = config.heartbeat_interval.as_millis();
+    let election_ms = config.election_timeout.as_millis();
+
+    if heartbeat_ms == 0 {
+        return reject("--heartbeat-interval must be >0 (set to 0ms)");
     }
-    if election == 0 {
-        return wrong("--election-timeout must be >0 (set to 0ms)");
+    if election_ms == 0 {
+        return reject("--election-timeout must be >0 (set to 0ms)");
     }
-    if 5 * beat > election {
-        return wrong(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as \
-             --heartbeat-interval[{beat}ms]"
+    if 5 * heartbeat_ms > election_ms {
+        return reject(format!(
+            "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat_ms}ms]"
         ));
     }
     if config.election_timeout > ELECTION_TIMEOUT_MAX {
-        return wrong(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than {}ms",
+        return reject(format!(
+            "--election-timeout[{election_ms}ms] is too long, and should be set less than {}ms",
             ELECTION_TIMEOUT_MAX.as_millis()
         ));
     }
+
+    // Unrelated to timing, but this is where it comes in etcd's order of checks.
     if config.advertise_client_urls.is_empty() {
-        return wrong(
+        return reject(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly",
         );
     }
     Ok(())
 }
 
-fn features(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<(), Invalid> {
+fn check_features(
+    config: &Config,
+    source: &Source,
+    notices: &mut Vec<Notice>,
+) -> Result<(), Invalid> {
     let rate = source.int("distributed-tracing-sampling-rate");
     if source.on("enable-distributed-tracing") && !(0..=1_000_000).contains(&rate) {
-        return wrong(format!(
+        return reject(format!(
             "distributed tracing configurition is not valid: (sampling rate {rate} must be \
              between 0 and 1000000)"
         ));
     }
+
     match (config.gates.on(Gate::LeaseCheckpoint), config.gates.on(Gate::LeaseCheckpointPersist)) {
         (false, true) => {
-            return wrong(
+            return reject(
                 "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
                  LeaseCheckpoint",
             );
@@ -182,24 +203,26 @@ fn features(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Resu
         )),
         _ => {}
     }
+
     if config.lease_checkpoint_interval < LEASE_CHECKPOINT_INTERVAL_MIN {
-        return wrong(format!(
+        return reject(format!(
             "--lease-checkpoint-interval={} must be at least {}",
             number::format_std_duration(config.lease_checkpoint_interval),
             number::format_std_duration(LEASE_CHECKPOINT_INTERVAL_MIN)
         ));
     }
     if config.backend.quota_auto_disarm_percent > QUOTA_AUTO_DISARM_PERCENT_MAX {
-        return wrong(format!(
+        return reject(format!(
             "--quota-auto-disarm-percent={} must be at most {QUOTA_AUTO_DISARM_PERCENT_MAX}",
             config.backend.quota_auto_disarm_percent
         ));
     }
+
     for gate in Gate::all().filter(|gate| !gate.has_effect()) {
-        let on = config.gates.on(gate);
-        if on != gate.default_on() {
+        let is_enabled = config.gates.on(gate);
+        if is_enabled != gate.default_on() {
             notices.push(Notice::warn(format!(
-                "feature gate {}={on} has no effect in this release",
+                "feature gate {}={is_enabled} has no effect in this release",
                 gate.name()
             )));
         }
@@ -207,88 +230,97 @@ fn features(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Resu
     Ok(())
 }
 
-fn tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<(), Invalid> {
-    if let Some(max) = config.tls_max_version
-        && config.tls_min_version > max
+fn check_tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<(), Invalid> {
+    if let Some(max_version) = config.tls_max_version
+        && config.tls_min_version > max_version
     {
-        return wrong(format!(
+        return reject(format!(
             "min version ({}) is greater than max version ({})",
             source.text("tls-min-version"),
             source.text("tls-max-version")
         ));
     }
-    let no_suite = config.cipher_suites.as_ref().is_some_and(Vec::is_empty);
-    if no_suite && config.tls_max_version == Some(TlsVersion::Tls12) {
-        return wrong(
+
+    let lacks_tls12_suite = config.cipher_suites.as_ref().is_some_and(Vec::is_empty);
+    if lacks_tls12_suite && config.tls_max_version == Some(TlsVersion::Tls12) {
+        return reject(
             "--cipher-suites lists no TLS1.2 suite, and --tls-max-version allows no other version",
         );
     }
-    let cns = &config.peer_tls.allowed_cns;
+
+    let common_names = &config.peer_tls.allowed_cns;
     let hostnames = &config.peer_tls.allowed_hostnames;
-    if !cns.is_empty() && !hostnames.is_empty() {
-        let quoted = |names: &[String]| {
+    if !common_names.is_empty() && !hostnames.is_empty() {
+        let quote_names = |names: &[String]| {
             names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" ")
         };
-        return wrong(format!(
+        return reject(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[{}], hostnames=[{}])",
-            quoted(cns),
-            quoted(hostnames)
+            quote_names(common_names),
+            quote_names(hostnames)
         ));
     }
+
     let cert = &config.peer_tls.client_cert;
     let key = &config.peer_tls.client_key;
     if cert.is_some() != key.is_some() {
-        let shown = |path: &Option<PathBuf>| {
+        let format_path = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| path.display().to_string()).unwrap_or_default()
         };
-        return wrong(format!(
+        return reject(format!(
             "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: \
              {}]",
-            shown(key),
-            shown(cert)
+            format_path(key),
+            format_path(cert)
         ));
     }
-    for (side, files) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
+
+    for (prefix, files) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
         if files.cert.is_some() != files.key.is_some() {
-            return wrong(format!(
-                "KeyFile and CertFile must both be present: --{side}cert-file and --{side}key-file"
+            return reject(format!(
+                "KeyFile and CertFile must both be present: --{prefix}cert-file and \
+                 --{prefix}key-file"
             ));
         }
     }
-    own_certificates(config)?;
-    https_has_certificates(config)?;
-    let clients = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-    plain_beside_tls("peer", &config.listen_peer_urls, &config.peer_tls, notices);
-    plain_beside_tls("client", &clients, &config.client_tls, notices);
+
+    check_auto_tls_and_allowlist(config)?;
+    check_tls_listeners_have_certificates(config)?;
+
+    let client_urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+    warn_about_plaintext_listeners("peer", &config.listen_peer_urls, &config.peer_tls, notices);
+    warn_about_plaintext_listeners("client", &client_urls, &config.client_tls, notices);
     Ok(())
 }
 
 /// Checks `--auto-tls` and `--peer-auto-tls`. Also checks that client certificates are required if
 /// there is an allow list for them.
-fn own_certificates(config: &Config) -> Result<(), Invalid> {
-    for (side, files) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
-        let checks = files.requires_caller_cert()
+fn check_auto_tls_and_allowlist(config: &Config) -> Result<(), Invalid> {
+    for (prefix, files) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
+        let verifies_clients = files.requires_caller_cert()
             || files.crl.is_some()
             || !files.allowed_cns.is_empty()
             || !files.allowed_hostnames.is_empty();
-        if files.auto && checks {
-            return wrong(format!(
-                "--{side}auto-tls generates a self-signed certificate and requests none from \
+        if files.auto && verifies_clients {
+            return reject(format!(
+                "--{prefix}auto-tls generates a self-signed certificate and requests none from \
                  callers, so the flag cannot be combined with flags that check the certificates \
-                 of callers (--{side}trusted-ca-file and others); upstream etcd would ignore them"
+                 of callers (--{prefix}trusted-ca-file and others); upstream etcd would ignore them"
             ));
         }
     }
-    let clients = &config.client_tls;
-    if !clients.allowed_hostnames.is_empty() && !clients.requires_caller_cert() {
-        return wrong(
+
+    let client_tls = &config.client_tls;
+    if !client_tls.allowed_hostnames.is_empty() && !client_tls.requires_caller_cert() {
+        return reject(
             "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are not \
              asked for a certificate, and upstream etcd would accept every client",
         );
     }
-    let makes_own = config.client_tls.auto || config.peer_tls.auto;
-    if makes_own && config.self_signed_cert_validity == 0 {
-        return wrong(
+
+    let uses_auto_tls = config.client_tls.auto || config.peer_tls.auto;
+    if uses_auto_tls && config.self_signed_cert_validity == 0 {
+        return reject(
             "selfSignedCertValidity is invalid,it should be greater than 0: \
              --self-signed-cert-validity",
         );
@@ -297,26 +329,28 @@ fn own_certificates(config: &Config) -> Result<(), Invalid> {
 }
 
 /// Checks that every listener with TLS has a certificate.
-fn https_has_certificates(config: &Config) -> Result<(), Invalid> {
-    let lacks = |urls: &[Url], files: &TlsFiles| {
-        let bare = files.cert.is_none() && !files.auto;
-        urls.iter().find(|url| bare && url.is_tls()).map(Url::to_string)
+fn check_tls_listeners_have_certificates(config: &Config) -> Result<(), Invalid> {
+    let find_url_without_cert = |urls: &[Url], files: &TlsFiles| {
+        let lacks_cert = files.cert.is_none() && !files.auto;
+        urls.iter().find(|url| lacks_cert && url.is_tls()).map(Url::to_string)
     };
-    if let Some(url) = lacks(&config.listen_peer_urls, &config.peer_tls) {
-        return wrong(format!(
+
+    if let Some(url) = find_url_without_cert(&config.listen_peer_urls, &config.peer_tls) {
+        return reject(format!(
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} \
              with HTTPS scheme"
         ));
     }
-    let clients = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-    if let Some(url) = lacks(&clients, &config.client_tls) {
-        return wrong(format!(
+
+    let client_urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+    if let Some(url) = find_url_without_cert(&client_urls, &config.client_tls) {
+        return reject(format!(
             "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
              HTTPS scheme"
         ));
     }
-    if let Some(url) = lacks(&config.listen_metrics_urls, &config.client_tls) {
-        return wrong(format!(
+    if let Some(url) = find_url_without_cert(&config.listen_metrics_urls, &config.client_tls) {
+        return reject(format!(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure \
              url {url}"
         ));
@@ -324,9 +358,14 @@ fn https_has_certificates(config: &Config) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Warns if listeners without TLS are configured beside certificates. Such listeners work, as in
-/// etcd.
-fn plain_beside_tls(side: &str, urls: &[Url], files: &TlsFiles, notices: &mut Vec<Notice>) {
+/// Warns about listeners that do not use TLS although it is configured. As in etcd, they still
+/// serve plaintext.
+fn warn_about_plaintext_listeners(
+    side: &str,
+    urls: &[Url],
+    files: &TlsFiles,
+    notices: &mut Vec<Notice>,
+) {
     for url in urls.iter().filter(|url| !url.is_tls()) {
         if files.cert.is_some() {
             notices.push(Notice::warn(format!(
@@ -343,8 +382,8 @@ fn plain_beside_tls(side: &str, urls: &[Url], files: &TlsFiles, notices: &mut Ve
     }
 }
 
-/// Warns of etcd's settings that have no effect in this release.
-fn without_effect(source: &Source, notices: &mut Vec<Notice>) {
+/// Warns about unsupported flags that are set to a non-default value.
+fn warn_about_unsupported_flags(source: &Source, notices: &mut Vec<Notice>) {
     for flag in table::all().filter(|flag| flag.status == Status::Unsupported) {
         let value = source.settings.value(flag);
         if value != default_of(flag) {
@@ -356,8 +395,8 @@ fn without_effect(source: &Source, notices: &mut Vec<Notice>) {
     }
 }
 
-/// Warns of sizes for which etcd warns too.
-fn sizes(config: &Config, notices: &mut Vec<Notice>) {
+/// Warns about values that are valid but inadvisable, such as a very large quota.
+fn warn_about_risky_values(config: &Config, notices: &mut Vec<Notice>) {
     if config.backend.quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_SUGGESTED_MAX) {
         notices.push(Notice::warn("quota exceeds the suggested maximum of 8 GiB"));
     }
@@ -382,7 +421,7 @@ fn sizes(config: &Config, notices: &mut Vec<Notice>) {
 
 /// Maximum election timeout (etcd's `maxElectionMs`).
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(50_000);
-/// With a higher value, a few writes could raise and clear the alarm again and again.
+/// Leaves a margin below the quota, so that a few writes cannot make the NOSPACE alarm flap.
 const QUOTA_AUTO_DISARM_PERCENT_MAX: u64 = 95;
 /// Checkpoints contain the remaining TTL in whole seconds.
 const LEASE_CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);

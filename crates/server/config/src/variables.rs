@@ -12,26 +12,29 @@ use crate::{Invalid, Notice};
 ///
 /// # Errors
 ///
-/// A variable is invalid, or the command line has the flag too.
+/// Fails if a variable has an invalid value, or if its flag is also set on the command line.
+// RENAME apply=apply_env_vars
 pub(crate) fn apply(
     args: &mut Args,
     env: &[(String, String)],
     notices: &mut Vec<Notice>,
 ) -> Result<(), Invalid> {
-    let mut ours: BTreeMap<&str, &str> = env
+    let mut remaining_vars: BTreeMap<&str, &str> = env
         .iter()
         .filter(|(name, value)| name.starts_with("ETCD_") && !value.is_empty())
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
+
     // The flag `--version` exists, but etcd ignores this variable with a warning.
-    if let Some(value) = ours.remove("ETCD_VERSION") {
+    if let Some(value) = remaining_vars.remove("ETCD_VERSION") {
         notices.push(Notice::warn(format!(
             "cannot set special environment variable ETCD_VERSION={value}"
         )));
     }
-    // The program reads this variable at startup (server-flags 0).
-    ours.remove("ETCD_UNSUPPORTED_ARCH");
-    // An empty variable is not used. But if the flag is given too, etcd still reports a conflict.
+    // The binary reads this variable itself at startup (server-flags 0).
+    remaining_vars.remove("ETCD_UNSUPPORTED_ARCH");
+
+    // Search all of `env`: etcd ignores empty variables, but still reports them as conflicts.
     for name in &args.given {
         let variable = table::variable_of(name);
         if env.iter().any(|(name, _)| *name == variable) {
@@ -41,60 +44,65 @@ pub(crate) fn apply(
             )));
         }
     }
-    take_flags(&mut ours, &mut args.settings, notices)?;
-    take_old(&mut ours, &mut args.settings, notices)?;
-    for (name, value) in ours {
-        let removed =
-            renamed_flags::REMOVED.iter().find(|row| table::variable_of(row.name) == name);
-        if let Some(row) = removed {
-            row.check(value).map_err(|why| Invalid(format!("{name}: {why}")))?;
+
+    apply_current_flags(&mut remaining_vars, &mut args.settings, notices)?;
+    apply_renamed_flags(&mut remaining_vars, &mut args.settings, notices)?;
+
+    // The remaining variables belong to a removed flag or to none at all.
+    for (name, value) in remaining_vars {
+        let removed_flag =
+            renamed_flags::REMOVED.iter().find(|flag| table::variable_of(flag.name) == name);
+        if let Some(flag) = removed_flag {
+            flag.check(value).map_err(|error| Invalid(format!("{name}: {error}")))?;
         }
-        let advice = removed.map(|row| row.advice);
+        let advice = removed_flag.map(|flag| flag.advice);
         notices.push(Notice::UnknownVariable { name: name.to_owned(), advice });
     }
     Ok(())
 }
 
-fn take_flags(
-    ours: &mut BTreeMap<&str, &str>,
+/// Moves the variables that belong to a flag in the table from `remaining_vars` to `settings`.
+fn apply_current_flags(
+    remaining_vars: &mut BTreeMap<&str, &str>,
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
 ) -> Result<(), Invalid> {
     for flag in table::all() {
         let variable = flag.variable();
-        let Some(text) = ours.remove(variable.as_str()) else { continue };
+        let Some(text) = remaining_vars.remove(variable.as_str()) else { continue };
         if flag.status != Status::Ignored {
             let value = Value::parse(flag.kind, text)
-                .map_err(|why| invalid_value(text, &variable, &why.to_string()))?;
+                .map_err(|error| invalid_value_error(text, &variable, &error.to_string()))?;
             settings.set(flag, value);
         }
-        notices.push(used(variable, text));
+        notices.push(used_variable_notice(variable, text));
     }
     Ok(())
 }
 
-fn take_old(
-    ours: &mut BTreeMap<&str, &str>,
+/// Moves the variables that belong to a renamed flag from `remaining_vars` to `settings`.
+fn apply_renamed_flags(
+    remaining_vars: &mut BTreeMap<&str, &str>,
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
 ) -> Result<(), Invalid> {
-    for row in RENAMED {
-        let variable = table::variable_of(row.old);
-        let Some(text) = ours.remove(variable.as_str()) else { continue };
-        let value = Value::parse(kind_of_old(row), text)
-            .map_err(|why| invalid_value(text, &variable, &why.to_string()))?;
-        settings.set_old(row, value);
-        notices.push(used(variable, text));
+    for flag in RENAMED {
+        let variable = table::variable_of(flag.old);
+        let Some(text) = remaining_vars.remove(variable.as_str()) else { continue };
+        let value = Value::parse(kind_of_old(flag), text)
+            .map_err(|error| invalid_value_error(text, &variable, &error.to_string()))?;
+        settings.set_old(flag, value);
+        notices.push(used_variable_notice(variable, text));
     }
     Ok(())
 }
 
-/// Returns the notice for a used variable. Hides passwords, because notices are logged.
-fn used(name: String, text: &str) -> Notice {
+/// Returns the notice that a variable was used. Redacts passwords, because notices are logged.
+fn used_variable_notice(name: String, text: &str) -> Notice {
     let value = if name.ends_with("PASSWORD") { "..." } else { text };
     Notice::UsedVariable { name, value: value.to_owned() }
 }
 
-fn invalid_value(text: &str, variable: &str, why: &str) -> Invalid {
-    Invalid(format!("invalid value {text:?} for {variable}: {why}"))
+fn invalid_value_error(text: &str, variable: &str, reason: &str) -> Invalid {
+    Invalid(format!("invalid value {text:?} for {variable}: {reason}"))
 }

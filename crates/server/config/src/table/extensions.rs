@@ -1,12 +1,12 @@
-//! Rows of the flags that etcd does not have.
+//! The part of the flag table that upstream etcd does not have.
 
 use super::Flag;
 use super::Kind::{Bool, Choice, Duration, Text, Uint, Uint32};
 use super::Status::Works;
-use super::rows::row;
+use super::rows::flag;
 
-pub(super) const OURS: &[Flag] = &[
-    row(
+pub(super) const MAINSTAY_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "initial-cluster-version",
         Choice(&["3.5", "3.6", "3.7"]),
@@ -14,7 +14,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Cluster version of a new cluster. A lower version allows older members to join.",
     ),
-    row(
+    flag(
         Works,
         "hold-cluster-version",
         Bool,
@@ -23,7 +23,7 @@ pub(super) const OURS: &[Flag] = &[
         "Hold the cluster version until etcdctl upgrade finalize is run. If false, it is raised \
          automatically, as in upstream etcd.",
     ),
-    row(
+    flag(
         Works,
         "unsafe-old-members-with-auth",
         Bool,
@@ -32,7 +32,7 @@ pub(super) const OURS: &[Flag] = &[
         "With authentication enabled, allow peers older than 3.5.33, 3.6.14 and 3.7.1, which \
          apply some requests differently.",
     ),
-    row(
+    flag(
         Works,
         "lease-checkpoint-interval",
         Duration,
@@ -41,7 +41,7 @@ pub(super) const OURS: &[Flag] = &[
         "Interval between checkpoints of a lease's remaining TTL (feature gate LeaseCheckpoint). \
          Shorter leases are not checkpointed.",
     ),
-    row(
+    flag(
         Works,
         "max-round-interval",
         Duration,
@@ -50,7 +50,7 @@ pub(super) const OURS: &[Flag] = &[
         "Maximum time a busy leader delays a write so that several writes share messages and disk \
          syncs. 0 sends each write immediately.",
     ),
-    row(
+    flag(
         Works,
         "insight",
         Bool,
@@ -58,7 +58,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Count requests by client and key, for etcdctl top, doctor and console.",
     ),
-    row(
+    flag(
         Works,
         "prefix-quota",
         Text,
@@ -67,7 +67,7 @@ pub(super) const OURS: &[Flag] = &[
         "Reject new keys under a prefix once its keys and values reach a size. Format: \
          PREFIX=SIZE,..., for example /registry/events/=1GiB.",
     ),
-    row(
+    flag(
         Works,
         "quota-auto-disarm-percent",
         Uint,
@@ -76,7 +76,7 @@ pub(super) const OURS: &[Flag] = &[
         "Disarm this member's NOSPACE alarm once its database is at most this percentage of the \
          quota. 0 disables this.",
     ),
-    row(
+    flag(
         Works,
         "disk-reserve-megabytes",
         Uint,
@@ -85,7 +85,7 @@ pub(super) const OURS: &[Flag] = &[
         "Disk space in MiB (at most 1/16 of the disk) reserved so that deletions still succeed \
          when the disk is full. 0 reserves none.",
     ),
-    row(
+    flag(
         Works,
         "repair-from-peers",
         Bool,
@@ -94,7 +94,7 @@ pub(super) const OURS: &[Flag] = &[
         "At startup, repair a damaged, missing or outdated database, or a damaged log, from \
          another Mainstay member.",
     ),
-    row(
+    flag(
         Works,
         "scrub-period",
         Duration,
@@ -103,7 +103,7 @@ pub(super) const OURS: &[Flag] = &[
         "How often every database page is verified against its checksum in the background. 0s \
          disables verification.",
     ),
-    row(
+    flag(
         Works,
         "scrub-rate",
         Uint,
@@ -111,7 +111,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Rate of background page verification, in MB per second. 0 disables verification.",
     ),
-    row(
+    flag(
         Works,
         "limits",
         Text,
@@ -120,7 +120,7 @@ pub(super) const OURS: &[Flag] = &[
         "Comma-separated overrides of the memory limit and the other limits in docs/limits.md, \
          such as memory-bytes=1GiB.",
     ),
-    row(
+    flag(
         Works,
         "audit-log-path",
         Text,
@@ -129,7 +129,7 @@ pub(super) const OURS: &[Flag] = &[
         "Path to the audit log, which has one JSON line per call with user, address, method, keys \
          and result, but never values. Empty disables it.",
     ),
-    row(
+    flag(
         Works,
         "audit-policy-file",
         Text,
@@ -138,7 +138,7 @@ pub(super) const OURS: &[Flag] = &[
         "Path to a YAML file that selects the calls to audit (docs/audit.md). By default, all \
          calls except successful reads are recorded.",
     ),
-    row(
+    flag(
         Works,
         "audit-log-maxsize",
         Uint,
@@ -146,7 +146,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Size in MiB at which the audit log is rotated. 0 disables rotation.",
     ),
-    row(
+    flag(
         Works,
         "audit-log-maxbackup",
         Uint,
@@ -154,7 +154,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Maximum number of rotated audit log files to retain (0 is unlimited).",
     ),
-    row(
+    flag(
         Works,
         "audit-log-maxage",
         Uint32,
@@ -162,7 +162,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Maximum number of days to retain rotated audit log files (0 is unlimited).",
     ),
-    row(
+    flag(
         Works,
         "archive-url",
         Text,
@@ -171,7 +171,7 @@ pub(super) const OURS: &[Flag] = &[
         "Archive every committed entry to file:///DIR, s3://, gs:// or az:// for point-in-time \
          restore.",
     ),
-    row(
+    flag(
         Works,
         "archive-config",
         Text,
@@ -180,7 +180,7 @@ pub(super) const OURS: &[Flag] = &[
         "Path to a file with settings for the archive's store, such as AWS_ENDPOINT=URL. Reloaded \
          when it changes.",
     ),
-    row(
+    flag(
         Works,
         "archive-keys",
         Text,
@@ -188,7 +188,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Path to the key file that encrypts the archive. Reloaded when it changes.",
     ),
-    row(
+    flag(
         Works,
         "archive-interval",
         Duration,
@@ -196,7 +196,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "Interval between uploads to the archive while entries are being committed.",
     ),
-    row(
+    flag(
         Works,
         "archive-retention",
         Duration,
@@ -204,7 +204,7 @@ pub(super) const OURS: &[Flag] = &[
         "=",
         "How far back a point-in-time restore is possible. 0 never deletes anything.",
     ),
-    row(
+    flag(
         Works,
         "archive-log-megabytes",
         Uint,
@@ -213,7 +213,7 @@ pub(super) const OURS: &[Flag] = &[
         "Maximum MiB of log to retain while the archive's store is unavailable. Beyond that, the \
          archive has a gap.",
     ),
-    row(
+    flag(
         Works,
         "archive-restore",
         Text,
@@ -222,7 +222,7 @@ pub(super) const OURS: &[Flag] = &[
         "Restore a single-member cluster from the archive if it has no data: if-empty, or \
          required, which also fails if the archive is empty.",
     ),
-    row(
+    flag(
         Works,
         "archive-follow",
         Bool,

@@ -1,44 +1,44 @@
-//! Rows of the flag table. Names and defaults are those of etcd 3.7.1.
+//! The flags that Mainstay shares with etcd. Names and defaults match etcd 3.7.1.
 
 use super::Kind::{
     Bool, Choice, Duration, Gates, Int, Origins, Text, Uint, Uint32, Urls, WordSet, Words,
 };
 use super::Status::{Ignored, NotNeeded, Unsupported, Works};
-use super::extensions::OURS;
+use super::extensions::MAINSTAY_FLAGS;
 use super::{Flag, Kind, Section, Status};
 
 pub(super) const SECTIONS: &[Section] = &[
-    Section { title: "Member", flags: MEMBER },
-    Section { title: "Clustering", flags: CLUSTERING },
-    Section { title: "Security", flags: SECURITY },
-    Section { title: "Auth", flags: AUTH },
-    Section { title: "Logging, profiling and tracing", flags: LOGGING },
-    Section { title: "Features and tuning", flags: TUNING },
-    Section { title: "Unsafe", flags: UNSAFE },
-    Section { title: "Mainstay", flags: OURS },
-    Section { title: "Accepted and ignored", flags: IGNORED },
+    Section { title: "Member", flags: MEMBER_FLAGS },
+    Section { title: "Clustering", flags: CLUSTERING_FLAGS },
+    Section { title: "Security", flags: SECURITY_FLAGS },
+    Section { title: "Auth", flags: AUTH_FLAGS },
+    Section { title: "Logging, profiling and tracing", flags: LOGGING_FLAGS },
+    Section { title: "Features and tuning", flags: TUNING_FLAGS },
+    Section { title: "Unsafe", flags: UNSAFE_FLAGS },
+    Section { title: "Mainstay", flags: MAINSTAY_FLAGS },
+    Section { title: "Accepted and ignored", flags: IGNORED_FLAGS },
 ];
 
-/// Makes a row. `yaml` is the key in the configuration file: `=` for the flag's own name, `-` for
-/// none, or a dotted path.
-pub(super) const fn row(
+/// Defines a flag. `yaml_path` is its dotted path in the configuration file, `=` if that equals
+/// `name`, or `-` if a file cannot set the flag.
+pub(super) const fn flag(
     status: Status,
     name: &'static str,
     kind: Kind,
     default: &'static str,
-    yaml: &'static str,
+    yaml_path: &'static str,
     help: &'static str,
 ) -> Flag {
-    let yaml = match yaml.as_bytes() {
+    let yaml_path = match yaml_path.as_bytes() {
         b"=" => Some(name),
         b"-" => None,
-        _ => Some(yaml),
+        _ => Some(yaml_path),
     };
-    Flag { name, kind, default, yaml, status, help }
+    Flag { name, kind, default, yaml: yaml_path, status, help }
 }
 
-const MEMBER: &[Flag] = &[
-    row(
+const MEMBER_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "name",
         Text,
@@ -46,7 +46,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Human-readable name for this member. Must be unique in the cluster.",
     ),
-    row(
+    flag(
         Works,
         "data-dir",
         Text,
@@ -54,7 +54,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Path to the data directory. Empty means NAME.etcd in the working directory.",
     ),
-    row(
+    flag(
         Works,
         "wal-dir",
         Text,
@@ -63,7 +63,7 @@ const MEMBER: &[Flag] = &[
         "Path to a dedicated WAL directory, which may be a mount point. Empty means member/wal in \
          the data directory.",
     ),
-    row(
+    flag(
         Works,
         "snapshot-count",
         Uint,
@@ -71,7 +71,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Number of applied entries between raft snapshots. 0 means the default.",
     ),
-    row(
+    flag(
         Works,
         "snapshot-catchup-entries",
         Uint,
@@ -80,7 +80,7 @@ const MEMBER: &[Flag] = &[
         "Number of entries retained after a snapshot so that slow followers can catch up. 0 means \
          the default.",
     ),
-    row(
+    flag(
         Works,
         "heartbeat-interval",
         Uint,
@@ -88,7 +88,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Time (in milliseconds) between the leader's heartbeats.",
     ),
-    row(
+    flag(
         Works,
         "election-timeout",
         Uint,
@@ -96,7 +96,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Time (in milliseconds) without a heartbeat after which a follower starts an election.",
     ),
-    row(
+    flag(
         Works,
         "initial-election-tick-advance",
         Bool,
@@ -104,7 +104,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Skip most of the first election timeout at startup.",
     ),
-    row(
+    flag(
         Works,
         "listen-peer-urls",
         Urls,
@@ -112,7 +112,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "List of URLs to listen on for peer traffic.",
     ),
-    row(
+    flag(
         Works,
         "listen-client-urls",
         Urls,
@@ -120,7 +120,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "List of URLs to listen on for client traffic, both gRPC and HTTP.",
     ),
-    row(
+    flag(
         Works,
         "listen-client-http-urls",
         Urls,
@@ -129,7 +129,7 @@ const MEMBER: &[Flag] = &[
         "List of URLs to listen on for HTTP client traffic only. If set, --listen-client-urls \
          serves only gRPC.",
     ),
-    row(
+    flag(
         Works,
         "listen-metrics-urls",
         Urls,
@@ -137,7 +137,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "List of additional URLs to listen on for /metrics and the health endpoints only.",
     ),
-    row(
+    flag(
         Works,
         "max-snapshots",
         Uint,
@@ -145,7 +145,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Maximum number of snapshot files to retain (0 is unlimited). Deprecated since 3.6.",
     ),
-    row(
+    flag(
         Works,
         "max-wals",
         Uint,
@@ -153,7 +153,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Maximum number of WAL files to retain (0 is unlimited).",
     ),
-    row(
+    flag(
         Works,
         "memory-mlock",
         Bool,
@@ -162,7 +162,7 @@ const MEMBER: &[Flag] = &[
         "Keep the member's memory from being swapped out. Requires the IPC_LOCK capability or an \
          unlimited ulimit -l.",
     ),
-    row(
+    flag(
         Works,
         "quota-backend-bytes",
         Int,
@@ -171,7 +171,7 @@ const MEMBER: &[Flag] = &[
         "Database size at which writes are rejected and an alarm is raised. 0 means 2 GiB; a \
          negative value disables the quota.",
     ),
-    row(
+    flag(
         NotNeeded("there is only one freelist implementation"),
         "backend-bbolt-freelist-type",
         Text,
@@ -179,7 +179,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Type of bbolt's in-memory freelist: array or map.",
     ),
-    row(
+    flag(
         Works,
         "backend-batch-interval",
         Duration,
@@ -188,7 +188,7 @@ const MEMBER: &[Flag] = &[
         "Maximum time between database commits. 0 means 100ms, or 3s under a light, steady write \
          load.",
     ),
-    row(
+    flag(
         Works,
         "backend-batch-limit",
         Int,
@@ -196,8 +196,8 @@ const MEMBER: &[Flag] = &[
         "=",
         "Maximum number of operations between database commits. 0 means 10000.",
     ),
-    row(Works, "max-txn-ops", Uint, "128", "=", "Maximum number of operations in a transaction."),
-    row(
+    flag(Works, "max-txn-ops", Uint, "128", "=", "Maximum number of operations in a transaction."),
+    flag(
         Works,
         "max-request-bytes",
         Uint,
@@ -205,7 +205,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Maximum size of a write request, in bytes.",
     ),
-    row(
+    flag(
         Works,
         "max-concurrent-streams",
         Uint32,
@@ -213,7 +213,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Maximum number of concurrent HTTP/2 streams per client connection.",
     ),
-    row(
+    flag(
         Works,
         "grpc-keepalive-min-time",
         Duration,
@@ -222,7 +222,7 @@ const MEMBER: &[Flag] = &[
         "Minimum interval between a client's pings on an unencrypted connection. 0 means 5m. A \
          client that pings more often is disconnected with too_many_pings.",
     ),
-    row(
+    flag(
         Works,
         "grpc-keepalive-interval",
         Duration,
@@ -230,7 +230,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Interval between server-to-client pings. 0 disables pings.",
     ),
-    row(
+    flag(
         Works,
         "grpc-keepalive-timeout",
         Duration,
@@ -238,7 +238,7 @@ const MEMBER: &[Flag] = &[
         "=",
         "Time to wait for a ping response before closing the connection. 0 never closes it.",
     ),
-    row(
+    flag(
         Works,
         "socket-reuse-port",
         Bool,
@@ -246,7 +246,7 @@ const MEMBER: &[Flag] = &[
         "socket-options.reuse-port",
         "Set SO_REUSEPORT on listeners, so that processes can share their ports.",
     ),
-    row(
+    flag(
         NotNeeded("it is always set, as in upstream etcd"),
         "socket-reuse-address",
         Bool,
@@ -254,8 +254,8 @@ const MEMBER: &[Flag] = &[
         "socket-options.reuse-address",
         "Set SO_REUSEADDR on listeners.",
     ),
-    row(Works, "enable-grpc-gateway", Bool, "true", "=", "Serve the JSON gateway under /v3/."),
-    row(
+    flag(Works, "enable-grpc-gateway", Bool, "true", "=", "Serve the JSON gateway under /v3/."),
+    flag(
         Works,
         "enable-v2",
         Bool,
@@ -264,7 +264,7 @@ const MEMBER: &[Flag] = &[
         "Serve the v2 API under /v2/, backed by the v3 store. Upstream etcd removed this flag \
          after 3.5.",
     ),
-    row(
+    flag(
         Works,
         "raft-read-timeout",
         Duration,
@@ -272,7 +272,7 @@ const MEMBER: &[Flag] = &[
         "-",
         "Read timeout of peer connections. Values below 5s are treated as 5s.",
     ),
-    row(
+    flag(
         Works,
         "raft-write-timeout",
         Duration,
@@ -280,7 +280,7 @@ const MEMBER: &[Flag] = &[
         "-",
         "Write timeout of peer connections. Values below 5s are treated as 5s.",
     ),
-    row(
+    flag(
         Works,
         "feature-gates",
         Gates,
@@ -290,8 +290,8 @@ const MEMBER: &[Flag] = &[
     ),
 ];
 
-const CLUSTERING: &[Flag] = &[
-    row(
+const CLUSTERING_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "initial-advertise-peer-urls",
         Urls,
@@ -299,7 +299,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "Peer URLs of this member to advertise to other members at bootstrap.",
     ),
-    row(
+    flag(
         Works,
         "initial-cluster",
         Text,
@@ -307,7 +307,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "Initial cluster members for bootstrapping, as comma-separated name=url pairs.",
     ),
-    row(
+    flag(
         Works,
         "initial-cluster-state",
         Choice(&["new", "existing"]),
@@ -315,7 +315,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "Initial cluster state: new to bootstrap a cluster, existing to join one.",
     ),
-    row(
+    flag(
         Works,
         "initial-cluster-token",
         Text,
@@ -324,7 +324,7 @@ const CLUSTERING: &[Flag] = &[
         "Token from which the cluster ID is derived during bootstrap, to keep separate clusters \
          apart.",
     ),
-    row(
+    flag(
         Works,
         "advertise-client-urls",
         Urls,
@@ -332,7 +332,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "Client URLs of this member to advertise to clients.",
     ),
-    row(
+    flag(
         Works,
         "discovery-token",
         Text,
@@ -340,7 +340,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.token",
         "Discovery: token that identifies the cluster.",
     ),
-    row(
+    flag(
         Works,
         "discovery-endpoints",
         WordSet,
@@ -348,7 +348,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.endpoints",
         "Discovery: list of endpoints of the discovery service.",
     ),
-    row(
+    flag(
         Works,
         "discovery-dial-timeout",
         Duration,
@@ -356,7 +356,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.dial-timeout",
         "Discovery: dial timeout.",
     ),
-    row(
+    flag(
         Works,
         "discovery-request-timeout",
         Duration,
@@ -364,7 +364,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.request-timeout",
         "Discovery: request timeout.",
     ),
-    row(
+    flag(
         Works,
         "discovery-keepalive-time",
         Duration,
@@ -372,7 +372,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.keepalive-time",
         "Discovery: interval between keepalive pings.",
     ),
-    row(
+    flag(
         Works,
         "discovery-keepalive-timeout",
         Duration,
@@ -380,7 +380,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.keepalive-timeout",
         "Discovery: timeout of a keepalive ping.",
     ),
-    row(
+    flag(
         Works,
         "discovery-insecure-transport",
         Bool,
@@ -388,7 +388,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.secure.insecure-transport",
         "Discovery: connect without TLS.",
     ),
-    row(
+    flag(
         Works,
         "discovery-insecure-skip-tls-verify",
         Bool,
@@ -396,7 +396,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.secure.insecure-skip-tls-verify",
         "Discovery: do not verify the server certificate.",
     ),
-    row(
+    flag(
         Works,
         "discovery-cert",
         Text,
@@ -404,7 +404,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.secure.cert",
         "Discovery: client certificate file.",
     ),
-    row(
+    flag(
         Works,
         "discovery-key",
         Text,
@@ -412,7 +412,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.secure.key",
         "Discovery: client key file.",
     ),
-    row(
+    flag(
         Works,
         "discovery-cacert",
         Text,
@@ -420,7 +420,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.secure.cacert",
         "Discovery: trusted CA file.",
     ),
-    row(
+    flag(
         Works,
         "discovery-user",
         Text,
@@ -428,7 +428,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.auth.username",
         "Discovery: user name.",
     ),
-    row(
+    flag(
         Works,
         "discovery-password",
         Text,
@@ -436,7 +436,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-config.client.auth.password",
         "Discovery: password.",
     ),
-    row(
+    flag(
         Unsupported,
         "discovery-fallback",
         Choice(&["exit", "proxy"]),
@@ -444,7 +444,7 @@ const CLUSTERING: &[Flag] = &[
         "-",
         "Action when discovery fails. The member always exits, because the v2 proxy was removed.",
     ),
-    row(
+    flag(
         Works,
         "discovery",
         Text,
@@ -453,7 +453,7 @@ const CLUSTERING: &[Flag] = &[
         "v2 discovery URL used to bootstrap the cluster. Upstream etcd removed this flag after \
          3.5.",
     ),
-    row(
+    flag(
         Works,
         "discovery-proxy",
         Text,
@@ -461,9 +461,9 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "HTTP proxy for traffic to --discovery. Upstream etcd removed this flag after 3.5.",
     ),
-    row(Works, "discovery-srv", Text, "", "=", "DNS domain whose SRV records list the members."),
-    row(Works, "discovery-srv-name", Text, "", "=", "Suffix of the SRV service name."),
-    row(
+    flag(Works, "discovery-srv", Text, "", "=", "DNS domain whose SRV records list the members."),
+    flag(Works, "discovery-srv-name", Text, "", "=", "Suffix of the SRV service name."),
+    flag(
         Works,
         "strict-reconfig-check",
         Bool,
@@ -471,7 +471,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "Reject membership changes that would cause quorum loss.",
     ),
-    row(
+    flag(
         Works,
         "pre-vote",
         Bool,
@@ -480,7 +480,7 @@ const CLUSTERING: &[Flag] = &[
         "Run a pre-vote before each election, so that a rejoining member does not disrupt the \
          leader.",
     ),
-    row(
+    flag(
         Works,
         "auto-compaction-retention",
         Text,
@@ -489,7 +489,7 @@ const CLUSTERING: &[Flag] = &[
         "History to retain: hours or a duration in periodic mode, a number of revisions in \
          revision mode. 0 disables auto compaction.",
     ),
-    row(
+    flag(
         Works,
         "auto-compaction-mode",
         Text,
@@ -497,7 +497,7 @@ const CLUSTERING: &[Flag] = &[
         "=",
         "How --auto-compaction-retention is interpreted: periodic or revision.",
     ),
-    row(
+    flag(
         NotNeeded("upstream etcd 3.7 also ignores the value"),
         "v2-deprecation",
         Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone", "not-yet"]),
@@ -505,11 +505,11 @@ const CLUSTERING: &[Flag] = &[
         "-",
         "Deprecation stage of the v2 store. The value is ignored.",
     ),
-    row(Works, "max-learners", Int, "1", "=", "Maximum number of learners in the cluster."),
+    flag(Works, "max-learners", Int, "1", "=", "Maximum number of learners in the cluster."),
 ];
 
-const SECURITY: &[Flag] = &[
-    row(
+const SECURITY_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "cert-file",
         Text,
@@ -517,7 +517,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.cert-file",
         "Path to the TLS certificate presented to clients. Reloaded for new connections.",
     ),
-    row(
+    flag(
         Works,
         "key-file",
         Text,
@@ -525,7 +525,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.key-file",
         "Path to the private key for --cert-file.",
     ),
-    row(
+    flag(
         NotNeeded("the member makes no calls to its client port"),
         "client-cert-file",
         Text,
@@ -533,7 +533,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.client-cert-file",
         "Path to the certificate for the server's own calls to its client port.",
     ),
-    row(
+    flag(
         NotNeeded("as --client-cert-file"),
         "client-key-file",
         Text,
@@ -541,7 +541,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.client-key-file",
         "Path to the private key for --client-cert-file.",
     ),
-    row(
+    flag(
         Works,
         "client-cert-auth",
         Bool,
@@ -549,7 +549,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.client-cert-auth",
         "Require clients to present a certificate. Implied by --trusted-ca-file.",
     ),
-    row(
+    flag(
         Works,
         "client-crl-file",
         Text,
@@ -558,7 +558,7 @@ const SECURITY: &[Flag] = &[
         "Path to the client certificate revocation list (one in DER, or several in PEM). Reloaded \
          when it changes; connections with a revoked certificate are closed.",
     ),
-    row(
+    flag(
         Works,
         "client-cert-allowed-hostname",
         Words,
@@ -566,7 +566,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.allowed-hostname",
         "List of allowed hostnames. A client certificate must be valid for one of them.",
     ),
-    row(
+    flag(
         Works,
         "trusted-ca-file",
         Text,
@@ -574,7 +574,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.trusted-ca-file",
         "Path to the trusted CA file for client certificates.",
     ),
-    row(
+    flag(
         Works,
         "auto-tls",
         Bool,
@@ -582,7 +582,7 @@ const SECURITY: &[Flag] = &[
         "client-transport-security.auto-tls",
         "Generate self-signed certificates for client TLS at the first start.",
     ),
-    row(
+    flag(
         Works,
         "peer-cert-file",
         Text,
@@ -590,7 +590,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.cert-file",
         "Path to the TLS certificate presented to peers.",
     ),
-    row(
+    flag(
         Works,
         "peer-key-file",
         Text,
@@ -598,7 +598,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.key-file",
         "Path to the private key for --peer-cert-file.",
     ),
-    row(
+    flag(
         Works,
         "peer-client-cert-file",
         Text,
@@ -607,7 +607,7 @@ const SECURITY: &[Flag] = &[
         "Path to the certificate for outgoing peer connections, if different from \
          --peer-cert-file.",
     ),
-    row(
+    flag(
         Works,
         "peer-client-key-file",
         Text,
@@ -615,7 +615,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.client-key-file",
         "Path to the private key for --peer-client-cert-file.",
     ),
-    row(
+    flag(
         Works,
         "peer-client-cert-auth",
         Bool,
@@ -623,7 +623,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.client-cert-auth",
         "Require peers to present a certificate.",
     ),
-    row(
+    flag(
         Works,
         "peer-trusted-ca-file",
         Text,
@@ -631,7 +631,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.trusted-ca-file",
         "Path to the trusted CA file for peer certificates.",
     ),
-    row(
+    flag(
         Works,
         "peer-cert-allowed-cn",
         Words,
@@ -639,7 +639,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.allowed-cn",
         "List of allowed common names. A peer certificate must have one of them.",
     ),
-    row(
+    flag(
         Works,
         "peer-cert-allowed-hostname",
         Words,
@@ -647,7 +647,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.allowed-hostname",
         "List of allowed hostnames. A peer certificate must be valid for one of them.",
     ),
-    row(
+    flag(
         Works,
         "peer-auto-tls",
         Bool,
@@ -655,7 +655,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.auto-tls",
         "Generate self-signed certificates for peer TLS at the first start.",
     ),
-    row(
+    flag(
         Works,
         "peer-crl-file",
         Text,
@@ -664,7 +664,7 @@ const SECURITY: &[Flag] = &[
         "Path to the peer certificate revocation list, like --client-crl-file. Also checked for \
          outgoing connections.",
     ),
-    row(
+    flag(
         Works,
         "peer-skip-client-san-verification",
         Bool,
@@ -672,7 +672,7 @@ const SECURITY: &[Flag] = &[
         "peer-transport-security.skip-client-san-verification",
         "Do not verify a peer's address against its certificate.",
     ),
-    row(
+    flag(
         Works,
         "self-signed-cert-validity",
         Uint,
@@ -680,7 +680,7 @@ const SECURITY: &[Flag] = &[
         "=",
         "Validity period, in years, of certificates generated by --auto-tls.",
     ),
-    row(
+    flag(
         Works,
         "cipher-suites",
         Words,
@@ -689,8 +689,8 @@ const SECURITY: &[Flag] = &[
         "TLS 1.2 cipher suites to allow, named as in Go. Suites without forward secrecy or \
          authenticated encryption are ignored with a warning.",
     ),
-    row(Works, "tls-min-version", Text, "TLS1.2", "=", "Minimum TLS version: TLS1.2 or TLS1.3."),
-    row(
+    flag(Works, "tls-min-version", Text, "TLS1.2", "=", "Minimum TLS version: TLS1.2 or TLS1.3."),
+    flag(
         Works,
         "tls-max-version",
         Text,
@@ -698,7 +698,7 @@ const SECURITY: &[Flag] = &[
         "=",
         "Maximum TLS version: TLS1.2 or TLS1.3. Empty means the newest.",
     ),
-    row(
+    flag(
         Works,
         "cors",
         Origins,
@@ -706,7 +706,7 @@ const SECURITY: &[Flag] = &[
         "=",
         "List of origins allowed for cross-origin requests (CORS).",
     ),
-    row(
+    flag(
         Works,
         "host-whitelist",
         WordSet,
@@ -716,8 +716,8 @@ const SECURITY: &[Flag] = &[
     ),
 ];
 
-const AUTH: &[Flag] = &[
-    row(
+const AUTH_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "auth-token",
         Text,
@@ -726,7 +726,7 @@ const AUTH: &[Flag] = &[
         "Type of authentication token: simple, or \
          jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m.",
     ),
-    row(
+    flag(
         Works,
         "bcrypt-cost",
         Uint,
@@ -734,7 +734,7 @@ const AUTH: &[Flag] = &[
         "=",
         "Cost of the bcrypt algorithm for hashing passwords, from 4 to 31.",
     ),
-    row(
+    flag(
         Works,
         "auth-token-ttl",
         Uint,
@@ -744,9 +744,9 @@ const AUTH: &[Flag] = &[
     ),
 ];
 
-const LOGGING: &[Flag] = &[
-    row(Works, "logger", Text, "zap", "=", "Logger to use. Only zap is supported."),
-    row(
+const LOGGING_FLAGS: &[Flag] = &[
+    flag(Works, "logger", Text, "zap", "=", "Logger to use. Only zap is supported."),
+    flag(
         Works,
         "log-outputs",
         WordSet,
@@ -754,7 +754,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Log destinations: default (stderr), stderr, stdout, systemd/journal or file paths.",
     ),
-    row(
+    flag(
         Works,
         "log-level",
         Text,
@@ -762,8 +762,8 @@ const LOGGING: &[Flag] = &[
         "=",
         "Log level: debug, info, warn, error, panic or fatal (case-insensitive). Empty means info.",
     ),
-    row(Works, "log-format", Text, "json", "=", "Log format: json or console."),
-    row(
+    flag(Works, "log-format", Text, "json", "=", "Log format: json or console."),
+    flag(
         Works,
         "enable-log-rotation",
         Bool,
@@ -771,7 +771,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Enable log rotation. Requires exactly one file in --log-outputs.",
     ),
-    row(
+    flag(
         Works,
         "log-rotation-config-json",
         Text,
@@ -780,7 +780,7 @@ const LOGGING: &[Flag] = &[
         "Log rotation settings as JSON: maximum file size (MiB), maximum age (days) and number of \
          old files, local time in file names, and compression.",
     ),
-    row(
+    flag(
         Works,
         "warning-unary-request-duration",
         Duration,
@@ -788,7 +788,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Log a warning for unary requests that take longer than this. 0 means 300ms.",
     ),
-    row(
+    flag(
         Works,
         "enable-pprof",
         Bool,
@@ -796,7 +796,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Serve instructions for profiling with perf under /debug/pprof/.",
     ),
-    row(
+    flag(
         Works,
         "metrics",
         Text,
@@ -804,7 +804,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Level of detail of metrics. extensive adds histograms of gRPC handling time.",
     ),
-    row(
+    flag(
         Works,
         "enable-distributed-tracing",
         Bool,
@@ -812,7 +812,7 @@ const LOGGING: &[Flag] = &[
         "=",
         "Export OpenTelemetry traces, using OTLP over gRPC without TLS.",
     ),
-    row(
+    flag(
         Works,
         "distributed-tracing-address",
         Text,
@@ -820,9 +820,9 @@ const LOGGING: &[Flag] = &[
         "=",
         "Address of the trace collector.",
     ),
-    row(Works, "distributed-tracing-service-name", Text, "etcd", "=", "Service name in traces."),
-    row(Works, "distributed-tracing-instance-id", Text, "", "=", "Instance name in traces."),
-    row(
+    flag(Works, "distributed-tracing-service-name", Text, "etcd", "=", "Service name in traces."),
+    flag(Works, "distributed-tracing-instance-id", Text, "", "=", "Instance name in traces."),
+    flag(
         Works,
         "distributed-tracing-sampling-rate",
         Int,
@@ -832,8 +832,8 @@ const LOGGING: &[Flag] = &[
     ),
 ];
 
-const TUNING: &[Flag] = &[
-    row(
+const TUNING_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "corrupt-check-time",
         Duration,
@@ -841,7 +841,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Interval between corruption checks against other members. 0 disables them.",
     ),
-    row(
+    flag(
         Works,
         "compact-hash-check-time",
         Duration,
@@ -849,7 +849,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Interval between comparisons of compaction hashes.",
     ),
-    row(
+    flag(
         Works,
         "compaction-batch-limit",
         Int,
@@ -857,7 +857,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Maximum number of revisions deleted in each compaction batch. 0 means 1000.",
     ),
-    row(
+    flag(
         Works,
         "compaction-sleep-interval",
         Duration,
@@ -865,7 +865,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Pause between compaction batches. 0 means 10ms.",
     ),
-    row(
+    flag(
         Works,
         "watch-progress-notify-interval",
         Duration,
@@ -873,7 +873,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Interval between progress notifications to idle watchers. 0 means 10m.",
     ),
-    row(
+    flag(
         Works,
         "warning-apply-duration",
         Duration,
@@ -881,7 +881,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Log a warning if applying a request takes longer than this.",
     ),
-    row(
+    flag(
         Works,
         "bootstrap-defrag-threshold-megabytes",
         Uint,
@@ -889,7 +889,7 @@ const TUNING: &[Flag] = &[
         "=",
         "Defragment at startup if that frees at least this many megabytes. 0 disables this.",
     ),
-    row(
+    flag(
         Works,
         "downgrade-check-time",
         Duration,
@@ -899,8 +899,8 @@ const TUNING: &[Flag] = &[
     ),
 ];
 
-const UNSAFE: &[Flag] = &[
-    row(
+const UNSAFE_FLAGS: &[Flag] = &[
+    flag(
         Works,
         "force-new-cluster",
         Bool,
@@ -908,7 +908,7 @@ const UNSAFE: &[Flag] = &[
         "=",
         "Force the creation of a new single-member cluster from this member's data.",
     ),
-    row(
+    flag(
         Works,
         "unsafe-no-fsync",
         Bool,
@@ -916,7 +916,7 @@ const UNSAFE: &[Flag] = &[
         "=",
         "Disable fsync. Unsafe: a machine crash causes data loss.",
     ),
-    row(
+    flag(
         Works,
         "config-file",
         Text,
@@ -925,23 +925,23 @@ const UNSAFE: &[Flag] = &[
         "Path to a YAML or JSON configuration file. If set, all other flags and environment \
          variables are ignored.",
     ),
-    row(Works, "version", Bool, "false", "-", "Print the version and exit."),
+    flag(Works, "version", Bool, "false", "-", "Print the version and exit."),
 ];
 
-const IGNORED: &[Flag] = &[
-    row(Ignored, "cluster-active-size", Bool, "", "-", ""),
-    row(Ignored, "cluster-remove-delay", Bool, "", "-", ""),
-    row(Ignored, "cluster-sync-interval", Bool, "", "-", ""),
-    row(Ignored, "config", Bool, "", "-", ""),
-    row(Ignored, "force", Bool, "", "-", ""),
-    row(Ignored, "max-result-buffer", Bool, "", "-", ""),
-    row(Ignored, "max-retry-attempts", Bool, "", "-", ""),
-    row(Ignored, "peer-heartbeat-interval", Bool, "", "-", ""),
-    row(Ignored, "peer-election-timeout", Bool, "", "-", ""),
-    row(Ignored, "retry-interval", Bool, "", "-", ""),
-    row(Ignored, "snapshot", Bool, "", "-", ""),
-    row(Ignored, "v", Bool, "", "-", ""),
-    row(Ignored, "vv", Bool, "", "-", ""),
-    row(Ignored, "test.coverprofile", Bool, "", "-", ""),
-    row(Ignored, "test.outputdir", Bool, "", "-", ""),
+const IGNORED_FLAGS: &[Flag] = &[
+    flag(Ignored, "cluster-active-size", Bool, "", "-", ""),
+    flag(Ignored, "cluster-remove-delay", Bool, "", "-", ""),
+    flag(Ignored, "cluster-sync-interval", Bool, "", "-", ""),
+    flag(Ignored, "config", Bool, "", "-", ""),
+    flag(Ignored, "force", Bool, "", "-", ""),
+    flag(Ignored, "max-result-buffer", Bool, "", "-", ""),
+    flag(Ignored, "max-retry-attempts", Bool, "", "-", ""),
+    flag(Ignored, "peer-heartbeat-interval", Bool, "", "-", ""),
+    flag(Ignored, "peer-election-timeout", Bool, "", "-", ""),
+    flag(Ignored, "retry-interval", Bool, "", "-", ""),
+    flag(Ignored, "snapshot", Bool, "", "-", ""),
+    flag(Ignored, "v", Bool, "", "-", ""),
+    flag(Ignored, "vv", Bool, "", "-", ""),
+    flag(Ignored, "test.coverprofile", Bool, "", "-", ""),
+    flag(Ignored, "test.outputdir", Bool, "", "-", ""),
 ];
