@@ -1,4 +1,4 @@
-//! The commands and flags for archives. `etcdutl` takes those that need no cluster too.
+//! The `etcdctl archive` commands. `etcdutl` also accepts the ones that do not need a cluster.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-/// The commands of `etcdctl archive`.
+/// The subcommands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
+// RENAME Archive=ArchiveCommand
 pub enum Archive {
     /// List the time range that each timeline can restore, and check the newest one.
     Status(Source),
@@ -28,7 +29,9 @@ pub enum Archive {
 }
 
 impl Archive {
-    /// Takes the only argument of `export` and `get` for their file or key, and not for the URL.
+    /// Treats a lone positional argument of `export` or `get` as the file or key.
+    ///
+    /// clap assigns it to the optional URL, because that comes first.
     pub fn allow_missing_url(&mut self) {
         match self {
             Archive::Export(Export { source, file: file @ None, .. }) => {
@@ -41,7 +44,7 @@ impl Archive {
         }
     }
 
-    /// Returns the archive that the command reads.
+    /// Returns the arguments that select the archive, or `None` for `promote`, which has none.
     pub fn source_mut(&mut self) -> Option<&mut Source> {
         match self {
             Archive::Status(source)
@@ -56,8 +59,9 @@ impl Archive {
     }
 }
 
-/// An archive, with what opens it.
+/// Arguments that locate an archive and supply the settings and keys needed to open it.
 #[derive(Args, Clone, Debug)]
+// RENAME Source=ArchiveSourceArgs
 pub struct Source {
     /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also accept a snapshot file
     /// (default: ETCD_ARCHIVE_URL, or with --kubeadm that of this host's member).
@@ -73,13 +77,14 @@ pub struct Source {
     pub timeline: Option<u32>,
 }
 
-/// A past moment.
+/// Mutually exclusive flags that select a point in the history of an archive.
 #[derive(Args, Clone, Copy, Debug)]
 #[group(multiple = false)]
+// RENAME Moment=PointInTimeArgs
 pub struct Moment {
     /// Just before the first change after this time: 2026-12-22T10:14:59Z, or -15m for 15 minutes
     /// ago.
-    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub to_time: Option<Time>,
     /// At this revision.
     #[arg(long, value_name = "N")]
@@ -89,16 +94,18 @@ pub struct Moment {
     pub latest: bool,
 }
 
-/// A place for the db that a replay builds.
+/// The flag that sets where the temporary database is built while an archive is replayed.
 #[derive(Args, Clone, Debug)]
+// RENAME Scratch=ScratchDirArgs
 pub struct Scratch {
     /// Directory with space for an unencrypted copy of the database (default: TMPDIR).
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
 }
 
-/// Keys, by their beginning or by patterns.
+/// Flags that select keys by prefix, pattern or Kubernetes namespace.
 #[derive(Args, Clone, Debug)]
+// RENAME Selection=KeySelectionArgs
 pub struct Selection {
     /// Keys with this prefix; may be repeated.
     #[arg(long, value_name = "KEY")]
@@ -115,14 +122,16 @@ pub struct Selection {
 /// Arguments of `archive export`.
 #[derive(Args, Debug)]
 #[command(override_usage = "etcdctl archive export [OPTIONS] [URL] <FILE>")]
+// RENAME Export=ArchiveExportArgs
 pub struct Export {
-    /// The archive.
+    /// The archive to export from.
     #[command(flatten)]
     pub source: Source,
     /// The snapshot file to write, which must not exist.
     pub file: Option<PathBuf>,
-    /// The moment.
+    /// The point in time to export.
     #[command(flatten)]
+    // RENAME moment=point_in_time
     pub moment: Moment,
     /// Increase the revision by N; 0 keeps the history (default: above every revision that was
     /// issued).
@@ -132,23 +141,24 @@ pub struct Export {
 
 /// Arguments of `archive changes`.
 #[derive(Args, Debug)]
+// RENAME Changes=ArchiveChangesArgs
 pub struct Changes {
-    /// The archive.
+    /// The archive to read the changes from.
     #[command(flatten)]
     pub source: Source,
     /// Changes after this time (default: since the first base).
-    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub since: Option<Time>,
     /// Changes up to this time (default: to the end).
-    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub until: Option<Time>,
-    /// The keys (default: all).
+    /// The keys whose changes are listed (default: all).
     #[command(flatten)]
     pub selection: Selection,
     /// Count the changes by minute and directory.
     #[arg(long)]
     pub summary: bool,
-    /// The place for the db.
+    /// Where to build the temporary database.
     #[command(flatten)]
     pub scratch: Scratch,
 }
@@ -156,15 +166,17 @@ pub struct Changes {
 /// Arguments of `archive get`.
 #[derive(Args, Debug)]
 #[command(override_usage = "etcdctl archive get [OPTIONS] [URL] <KEY>")]
+// RENAME Get=ArchiveGetArgs
 pub struct Get {
-    /// The archive.
+    /// The archive to read the keys from.
     #[command(flatten)]
     pub source: Source,
     /// The key.
     #[arg(id = "stored_key", value_name = "KEY")]
     pub key: Option<OsString>,
-    /// The moment.
+    /// The point in time at which the keys are read.
     #[command(flatten)]
+    // RENAME moment=point_in_time
     pub moment: Moment,
     /// All keys with this prefix.
     #[arg(long)]
@@ -175,15 +187,16 @@ pub struct Get {
     /// Print only values.
     #[arg(long)]
     pub print_value_only: bool,
-    /// The place for the db.
+    /// Where to build the temporary database.
     #[command(flatten)]
     pub scratch: Scratch,
 }
 
 /// Arguments of `archive verify`.
 #[derive(Args, Debug)]
+// RENAME Verify=ArchiveVerifyArgs
 pub struct Verify {
-    /// The archive.
+    /// The archive to verify.
     #[command(flatten)]
     pub source: Source,
     /// Replay from every base, not only from the most recently verified one.
@@ -197,13 +210,14 @@ pub struct Verify {
     /// with --timeline).
     #[arg(long, value_name = "DURATION", value_parser = crate::args::duration)]
     pub max_age: Option<Duration>,
-    /// The place for the db.
+    /// Where to build the temporary database.
     #[command(flatten)]
     pub scratch: Scratch,
 }
 
 /// Arguments of `archive prune`.
 #[derive(Args, Debug)]
+// RENAME Prune=ArchivePruneArgs
 pub struct Prune {
     /// The archive, and the timeline to delete.
     #[command(flatten)]
@@ -218,6 +232,7 @@ pub struct Prune {
 
 /// Arguments of `archive promote`.
 #[derive(Args, Debug)]
+// RENAME Promote=ArchivePromoteArgs
 pub struct Promote {
     /// The data directory of the standby.
     #[arg(long, value_name = "DIR")]
@@ -229,14 +244,16 @@ pub struct Promote {
 
 /// Arguments of `archive undo`.
 #[derive(Args, Clone, Debug)]
+// RENAME Undo=ArchiveUndoArgs
 pub struct Undo {
-    /// The archive.
+    /// The archive that contains the earlier state.
     #[command(flatten)]
     pub source: Source,
-    /// The moment (default: just before the last deletion of --namespace).
+    /// The point in time to revert to (default: just before --namespace was last deleted).
     #[command(flatten)]
+    // RENAME moment=point_in_time
     pub moment: Moment,
-    /// The keys.
+    /// The keys to revert.
     #[command(flatten)]
     pub selection: Selection,
     /// Also overwrite keys whose value has changed since then.
@@ -252,30 +269,36 @@ pub struct Undo {
     /// objects that require restarting kube-controller-manager first.
     #[arg(long)]
     pub force: bool,
-    /// The place for the db.
+    /// Where to build the temporary database.
     #[command(flatten)]
     pub scratch: Scratch,
 }
 
-/// A text is no time.
+/// The error returned when a flag value is not a valid absolute or relative time.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "expected a time with a time zone, such as 2026-12-22T10:14:59Z, or -15m for 15 minutes ago"
 )]
+// RENAME TimeError=ParseTimeError
 pub struct TimeError;
 
-/// Milliseconds since 1970.
+/// A time given on the command line, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
+// RENAME Time=TimestampArg
 pub struct Time(pub u64);
 
-pub(crate) fn time(text: &str) -> Result<Time, TimeError> {
-    let ago = |text: &str| match text.strip_suffix('d') {
+/// Parses an RFC 3339 timestamp, or a time relative to now such as `-15m` or `-2d`.
+pub(crate) fn parse_time(text: &str) -> Result<Time, TimeError> {
+    // Go durations have no unit for days.
+    let parse_age = |text: &str| match text.strip_suffix('d') {
         Some(days) => crate::duration::parse(&format!("{days}h"))?.checked_mul(24),
         None => crate::duration::parse(text),
     };
-    let time = match text.strip_prefix('-').map(ago) {
-        Some(ago) => jiff::Timestamp::now().checked_sub(ago.ok_or(TimeError)?),
+    let timestamp = match text.strip_prefix('-').map(parse_age) {
+        Some(age) => jiff::Timestamp::now().checked_sub(age.ok_or(TimeError)?),
         None => text.parse(),
     };
-    time.ok().and_then(|time| time.as_millisecond().try_into().ok()).map(Time).ok_or(TimeError)
+
+    let unix_ms = timestamp.map_err(|_| TimeError)?.as_millisecond();
+    u64::try_from(unix_ms).map(Time).map_err(|_| TimeError)
 }

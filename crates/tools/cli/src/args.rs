@@ -1,8 +1,11 @@
-//! Makes clap read a command line as cobra and pflag do, which etcd's tools use.
+//! Makes clap parse command lines like cobra and pflag, the Go libraries that upstream uses.
 //!
-//! A bool takes a value only after `=`. A value may begin with a dash. The last of repeated flags
-//! counts. The flags of a command may precede it, and an unambiguous prefix selects it. Errors
-//! have cobra's words.
+//! - A boolean flag accepts a value only after `=`.
+//! - A flag value may begin with a dash.
+//! - If a flag is repeated, the last value wins.
+//! - Flags may appear before the subcommand they belong to.
+//! - A subcommand may be abbreviated to an unambiguous prefix.
+//! - Error messages match cobra's.
 
 use std::any::TypeId;
 use std::error::Error as _;
@@ -20,42 +23,47 @@ use crate::quote::quote;
 #[cfg(test)]
 mod tests;
 
-/// The command line of a program.
+/// A top-level command-line definition that [`parse`] can parse.
+// RENAME Program=CliDefinition
 pub trait Program: Parser {
-    /// Commands that etcd's program lacks, such as `snapshot status`. An abbreviation selects one
-    /// of them only if it fits none of etcd's.
+    /// Commands that the upstream tool lacks, such as `snapshot status`. An abbreviation selects
+    /// one of them only if it matches no upstream command.
+    // RENAME ADDITIONS=MAINSTAY_ONLY_COMMANDS
     const ADDITIONS: &[&str] = &[];
 }
 
-/// Reason why a command line runs no command.
+/// The reason why parsing the arguments did not produce a command to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME NoCommand=ParseArgsError
 pub enum NoCommand {
-    /// The line asks for this text. The program prints it on standard output, and succeeds.
+    /// Help was requested. The caller prints this text to standard output and exits with code 0.
     Help(String),
-    /// The line is wrong.
+    /// The arguments are invalid.
     Usage(UsageError),
 }
 
-/// Error of a command line that cannot be parsed. The program ends with code 1.
+/// The error for invalid command-line arguments. The process exits with code 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct UsageError {
-    /// Text behind `Error: `.
+    /// The message printed after `Error: `.
     pub message: String,
-    /// Text that follows the message unchanged.
+    /// A usage hint, printed verbatim after the message.
     pub usage: String,
 }
 
-/// Arguments of a command that refuses them with an exit code of its own.
+/// Collects unexpected positional arguments, so that a command can choose its own exit code.
 #[derive(Args, Debug)]
+// RENAME NoArguments=ExtraArgs
 pub struct NoArguments {
     /// The arguments that were given all the same.
     #[arg(hide = true)]
     pub args: Vec<OsString>,
 }
 
-/// The shells that `completion` has a script for.
+/// The shells for which `completion` can generate a script.
 #[derive(Clone, Copy, Debug, Subcommand)]
+// RENAME Shell=CompletionCommand
 pub enum Shell {
     /// Print the script for bash.
     Bash,
@@ -68,170 +76,207 @@ pub enum Shell {
 }
 
 impl Shell {
-    /// Returns the script that completes a program's commands and flags.
-    pub fn script(self, program: Command) -> String {
+    /// Generates this shell's completion script for `root_command`.
+    // RENAME script=completion_script
+    pub fn script(self, root_command: Command) -> String {
         let shell = match self {
             Shell::Bash => clap_complete::Shell::Bash,
             Shell::Zsh => clap_complete::Shell::Zsh,
             Shell::Fish => clap_complete::Shell::Fish,
             Shell::Powershell => clap_complete::Shell::PowerShell,
         };
-        let name = program.get_name().to_owned();
+
+        let name = root_command.get_name().to_owned();
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut for_readers(program), name, &mut script);
+        clap_complete::generate(shell, &mut for_readers(root_command), name, &mut script);
         String::from_utf8_lossy(&script).into_owned()
     }
 }
 
-/// Parses the arguments behind the program's name.
+/// Parses command-line arguments, not including the binary name.
 ///
 /// # Errors
-/// The line asks for help, names only a group of commands, or is wrong.
+/// Returns [`NoCommand::Help`] if the arguments request help or name only a command group, and
+/// [`NoCommand::Usage`] if they are invalid.
 pub fn parse<P: Program>(args: &[OsString]) -> Result<P, NoCommand> {
-    parse_with_matches(args).map(|(line, _)| line)
+    parse_with_matches(args).map(|(cli, _)| cli)
 }
 
-/// Parses like [`parse`], and also returns what tells a given flag from its default.
+/// Like [`parse`], but also returns clap's matches, which show whether a flag was set explicitly.
 ///
 /// # Errors
-/// Those of [`parse`].
+/// Fails in the same cases as [`parse`].
 pub fn parse_with_matches<P: Program>(args: &[OsString]) -> Result<(P, ArgMatches), NoCommand> {
     let help_command = Command::new("help").about("Print the help of a command");
-    let mut program = P::command();
-    if program.has_subcommands() {
-        program = program.subcommand(help_command);
+    let mut root_command = P::command();
+    if root_command.has_subcommands() {
+        root_command = root_command.subcommand(help_command);
     }
-    let (path, mut rest) = split_command(&program, P::ADDITIONS, args);
+
+    let (path, mut remaining_args) = split_command(&root_command, P::ADDITIONS, args);
     if path == ["help"] {
-        let (path, _) = split_command(&program, P::ADDITIONS, &rest);
-        return Err(NoCommand::Help(help(program, &path)));
+        let (path, _) = split_command(&root_command, P::ADDITIONS, &remaining_args);
+        return Err(NoCommand::Help(render_help(root_command, &path)));
     }
-    let selected = path.iter().fold(&program, |at, word| at.find_subcommand(word).unwrap_or(at));
-    // clap hides a `--` with nothing behind it.
-    let ends_in_dashes = rest.iter().position(|arg| arg == "--") == rest.len().checked_sub(1);
-    if !rest.is_empty() && ends_in_dashes && selected.get_positionals().any(Arg::is_last_set) {
-        rest.push(OsString::new());
+
+    // clap discards a trailing `--`, so append an empty argument to let the command detect it.
+    let subcommand = path
+        .iter()
+        .fold(&root_command, |parent, name| parent.find_subcommand(name).unwrap_or(parent));
+    let separator_index = remaining_args.iter().position(|arg| arg == "--");
+    let ends_with_separator =
+        separator_index.is_some_and(|index| index + 1 == remaining_args.len());
+    if ends_with_separator && subcommand.get_positionals().any(Arg::is_last_set) {
+        remaining_args.push(OsString::new());
     }
-    let line = path.iter().map(OsString::from).chain(rest);
-    let matches = with_syntax(program.clone()).no_binary_name(true).try_get_matches_from(line);
-    let parsed = matches.and_then(|matches| Ok((P::from_arg_matches(&matches)?, matches)));
-    parsed.map_err(|error| match error.kind() {
+
+    let reordered_args = path.iter().map(OsString::from).chain(remaining_args);
+    let result = apply_pflag_syntax(root_command.clone())
+        .no_binary_name(true)
+        .try_get_matches_from(reordered_args)
+        .and_then(|matches| Ok((P::from_arg_matches(&matches)?, matches)));
+
+    result.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
-        | ErrorKind::MissingSubcommand => NoCommand::Help(help(program, &path)),
-        // cobra succeeds after a wrong word in a group. A timer would report that success for ever.
+        | ErrorKind::MissingSubcommand => NoCommand::Help(render_help(root_command, &path)),
+        // For an unknown subcommand of a group, cobra prints help and exits with code 0. Only
+        // upstream's groups keep that behavior, because it hides typos in scheduled jobs.
         ErrorKind::InvalidSubcommand
             if path.first().is_some_and(|group| !P::ADDITIONS.contains(&group.as_str())) =>
         {
-            NoCommand::Help(help(program, &path))
+            NoCommand::Help(render_help(root_command, &path))
         }
-        _ => NoCommand::Usage(usage_error(&error, program.get_name(), &path)),
+        _ => NoCommand::Usage(to_usage_error(&error, root_command.get_name(), &path)),
     })
 }
 
-/// Returns the full names of the command's words, and all other arguments.
+/// Splits `args` into the subcommand path, with abbreviations expanded, and the other arguments.
 fn split_command(
-    program: &Command,
-    additions: &[&str],
+    root_command: &Command,
+    mainstay_only_commands: &[&str],
     args: &[OsString],
 ) -> (Vec<String>, Vec<OsString>) {
     let mut path = Vec::new();
-    let mut rest = Vec::new();
-    let mut selected = program;
+    let mut remaining_args = Vec::new();
+    let mut current_command = root_command;
     let mut args = args.iter().peekable();
     let is_flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"-");
-    while selected.has_subcommands()
+
+    while current_command.has_subcommands()
         && let Some(arg) = args.next()
     {
         let word = arg.to_string_lossy();
         if word.starts_with('-') && word != "--" {
-            rest.push(arg.clone());
-            // A flag may be a switch in one command and have a value in another, like `--prefix`.
-            // cobra skips the word behind it, unless it has skipped the flag as another one's value.
-            let is_skipped = rest.iter().nth_back(1).is_some_and(is_flag);
-            let is_switch = is_skipped && has_flag(program, &word, false);
-            let is_value = |next: &&OsString| {
-                let is_more = is_flag(next) || selected.find_subcommand(next).is_some();
-                has_flag(program, &word, true) && !(is_switch && is_more)
+            remaining_args.push(arg.clone());
+
+            // The same flag, such as `--prefix`, can be a switch in one command and take a value in
+            // another. cobra assumes that the next argument is its value, unless it has already
+            // consumed the flag itself as the value of the preceding flag.
+            let follows_flag = remaining_args.iter().nth_back(1).is_some_and(is_flag);
+            let is_switch = follows_flag && has_flag(root_command, &word, false);
+            let is_value = |next_arg: &&OsString| {
+                let is_flag_or_subcommand =
+                    is_flag(next_arg) || current_command.find_subcommand(next_arg).is_some();
+                has_flag(root_command, &word, true) && !(is_switch && is_flag_or_subcommand)
             };
-            rest.extend(args.next_if(is_value).cloned());
+            remaining_args.extend(args.next_if(is_value).cloned());
             continue;
         }
-        let is_etcds = |command: &&Command| {
-            let name = path.iter().map(String::as_str).chain([command.get_name()]);
-            !additions.contains(&name.collect::<Vec<_>>().join(" ").as_str())
+
+        let is_upstream_command = |command: &&Command| {
+            let full_path = path.iter().map(String::as_str).chain([command.get_name()]);
+            !mainstay_only_commands.contains(&full_path.collect::<Vec<_>>().join(" ").as_str())
         };
-        let fitting = || selected.get_subcommands().filter(|c| c.get_name().starts_with(&*word));
-        let found = selected.find_subcommand(arg);
-        let found = found.or_else(|| only(fitting().filter(is_etcds))).or_else(|| only(fitting()));
-        let Some(found) = found else {
-            rest.push(arg.clone());
+        let prefix_matches = || {
+            current_command
+                .get_subcommands()
+                .filter(|command| command.get_name().starts_with(&*word))
+        };
+        let subcommand = current_command
+            .find_subcommand(arg)
+            .or_else(|| exactly_one(prefix_matches().filter(is_upstream_command)))
+            .or_else(|| exactly_one(prefix_matches()));
+        let Some(subcommand) = subcommand else {
+            remaining_args.push(arg.clone());
             break;
         };
-        path.push(found.get_name().to_owned());
-        selected = found;
+
+        path.push(subcommand.get_name().to_owned());
+        current_command = subcommand;
     }
-    rest.extend(args.cloned());
-    (path, rest)
+
+    remaining_args.extend(args.cloned());
+    (path, remaining_args)
 }
 
-fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
-    items.next().filter(|_| items.next().is_none())
+fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first_item = items.next()?;
+    if items.next().is_none() { Some(first_item) } else { None }
 }
 
-/// Returns whether some command has this flag, with or without a value.
-fn has_flag(command: &Command, flag: &str, with_value: bool) -> bool {
-    let is_named = |arg: &Arg| {
+/// Returns whether `command` or any of its subcommands defines `flag`. `takes_value` selects
+/// between flags that take a value and switches.
+fn has_flag(command: &Command, flag: &str, takes_value: bool) -> bool {
+    let matches_name = |arg: &Arg| {
         arg.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
             || arg.get_short().is_some_and(|short| flag == format!("-{short}"))
     };
     command
         .get_arguments()
-        .any(|arg| is_named(arg) && arg.get_action().takes_values() == with_value)
-        || command.get_subcommands().any(|command| has_flag(command, flag, with_value))
+        .any(|arg| matches_name(arg) && arg.get_action().takes_values() == takes_value)
+        || command.get_subcommands().any(|command| has_flag(command, flag, takes_value))
 }
 
-/// Gives all commands the syntax of pflag.
-fn with_syntax(command: Command) -> Command {
-    // Unless a command checks its arguments, cobra ignores them.
-    let ignores = !command.has_subcommands() && command.get_positionals().next().is_none();
-    let surplus = Arg::new("surplus").num_args(1..).value_parser(value_parser!(OsString));
-    let command = command.args(ignores.then(|| surplus.action(ArgAction::Append)));
+/// Configures `command` and all of its subcommands to accept pflag's syntax.
+fn apply_pflag_syntax(mut command: Command) -> Command {
+    // cobra ignores extra positional arguments unless the command validates them.
+    let ignores_positionals =
+        !command.has_subcommands() && command.get_positionals().next().is_none();
+    if ignores_positionals {
+        let extra_args = Arg::new("surplus").num_args(1..).value_parser(value_parser!(OsString));
+        command = command.arg(extra_args.action(ArgAction::Append));
+    }
+
     let command = command.args_override_self(true).disable_help_subcommand(true);
-    command.mut_args(flag_with_syntax).mut_subcommands(with_syntax)
+    command.mut_args(apply_pflag_syntax_to_flag).mut_subcommands(apply_pflag_syntax)
 }
 
-fn flag_with_syntax(flag: Arg) -> Arg {
+fn apply_pflag_syntax_to_flag(flag: Arg) -> Arg {
     if flag.is_positional() {
         return flag;
     }
+
     if !flag.get_action().takes_values() {
+        // A switch also accepts an explicit value, as in `--prefix=false`.
         let has_default = !flag.get_default_values().is_empty();
         let flag = if has_default { flag } else { flag.default_value("false") };
         let flag = flag.action(ArgAction::Set).num_args(0..=1).require_equals(true);
         return flag.default_missing_value("true").value_parser(parse_bool);
     }
-    let kind = flag.get_value_parser().type_id();
+
+    let value_type = flag.get_value_parser().type_id();
     let flag = flag.allow_hyphen_values(true);
-    if kind == TypeId::of::<i64>() {
+    if value_type == TypeId::of::<i64>() {
         flag.value_parser(parse_flag_int)
-    } else if kind == TypeId::of::<u64>() {
+    } else if value_type == TypeId::of::<u64>() {
         flag.value_parser(parse_flag_uint)
-    } else if kind == TypeId::of::<PathBuf>() {
-        // An empty path stands for none, and clap would refuse it.
+    } else if value_type == TypeId::of::<PathBuf>() {
+        // An empty path means "not set", but clap's own path parser rejects it.
         flag.value_parser(OsStringValueParser::new().map(PathBuf::from))
     } else {
         flag
     }
 }
 
-/// A value that a flag does not accept, in the words of Go's parsers.
+/// The error for an invalid flag value. The messages match Go's parsers.
 #[derive(Debug, thiserror::Error)]
+// RENAME ValueError=FlagValueError
 pub enum ValueError {
-    /// The text is neither true nor false.
+    /// The value is not a valid boolean.
     #[error("strconv.ParseBool: parsing {}: invalid syntax", quote(.0.as_bytes()))]
     Bool(String),
-    /// The text is no duration.
+    /// The value is not a valid duration.
     #[error("time: invalid duration {}", quote(.0.as_bytes()))]
     Duration(String),
 }
@@ -240,52 +285,57 @@ fn parse_bool(text: &str) -> Result<bool, ValueError> {
     mainstay_types::number::parse_bool(text).map_err(|_| ValueError::Bool(text.to_owned()))
 }
 
-/// Parses the value of a flag that is a duration.
+/// Parses the value of a duration flag, such as `1m30s`.
 ///
 /// # Errors
-/// The text is no duration, or a negative one.
+/// Fails if `text` is not a valid Go duration, or is negative.
+// RENAME duration=parse_duration_flag
 pub fn duration(text: &str) -> Result<Duration, ValueError> {
     crate::duration::parse(text).ok_or_else(|| ValueError::Duration(text.to_owned()))
 }
 
-/// Returns the command as help, completions and man pages show it: without defaults that say
-/// nothing.
+/// Prepares `command` for help, completions and man pages by hiding empty and zero defaults.
+// RENAME for_readers=prepare_for_help
 pub fn for_readers(command: Command) -> Command {
-    let says_nothing = |default: &OsStr| default.is_empty() || default == "0";
+    let is_zero_value = |default: &OsStr| default.is_empty() || default == "0";
     let command = command.disable_help_subcommand(true).max_term_width(100).mut_args(|arg| {
-        let is_hidden = arg.get_default_values().iter().all(|default| says_nothing(default));
+        let has_zero_default =
+            arg.get_default_values().iter().all(|default| is_zero_value(default));
         let takes_values = arg.get_action().takes_values();
-        arg.hide_default_value(is_hidden && takes_values)
+        arg.hide_default_value(has_zero_default && takes_values)
     });
     command.mut_subcommands(for_readers)
 }
 
-fn help(program: Command, path: &[String]) -> String {
-    let mut command = for_readers(program);
+fn render_help(root_command: Command, path: &[String]) -> String {
+    let mut command = for_readers(root_command);
     command.build();
-    for word in path {
-        command = command.find_subcommand(word).cloned().unwrap_or(command);
+    for name in path {
+        command = command.find_subcommand(name).cloned().unwrap_or(command);
     }
     command.render_help().to_string()
 }
 
-/// Returns the output of the command `options`.
+/// Renders the list of global flags that the `options` command prints.
+// RENAME global_options=render_global_options
 pub fn global_options<P: Program>() -> String {
     let template = "The following options can be passed to any command:\n\n{options}";
     for_readers(P::command()).help_template(template).render_help().to_string()
 }
 
-/// Words an error of clap as cobra does.
-fn usage_error(error: &clap::Error, program: &str, path: &[String]) -> UsageError {
-    let texts = |kind| match error.get(kind) {
-        Some(ContextValue::String(one)) => vec![one.clone()],
-        Some(ContextValue::Strings(several)) => several.clone(),
+/// Converts a clap error to the message and usage hint that cobra would print.
+fn to_usage_error(error: &clap::Error, binary_name: &str, path: &[String]) -> UsageError {
+    let get_context_values = |kind| match error.get(kind) {
+        Some(ContextValue::String(value)) => vec![value.clone()],
+        Some(ContextValue::Strings(values)) => values.clone(),
         _ => Vec::new(),
     };
-    let text = |kind| texts(kind).pop().unwrap_or_default();
-    // clap shows a flag with the name of its value.
-    let name = |flag: &str| flag.split([' ', '[']).next().unwrap_or_default().to_owned();
-    let flag = name(&text(ContextKind::InvalidArg));
+    let get_context_value = |kind| get_context_values(kind).pop().unwrap_or_default();
+    // clap reports a flag together with its value name, as in `--limit <N>`.
+    let strip_value_name =
+        |flag: &str| flag.split([' ', '[']).next().unwrap_or_default().to_owned();
+    let flag = strip_value_name(&get_context_value(ContextKind::InvalidArg));
+
     let message = match (error.kind(), error.source()) {
         (ErrorKind::UnknownArgument, _) if flag.starts_with("--") => {
             format!("unknown flag: {flag}")
@@ -294,24 +344,32 @@ fn usage_error(error: &clap::Error, program: &str, path: &[String]) -> UsageErro
             format!("unknown shorthand flag: '{}' in {flag}", &flag[1..])
         }
         (ErrorKind::InvalidSubcommand, _) => {
-            let word = quote(text(ContextKind::InvalidSubcommand).as_bytes());
-            format!("unknown command {word} for \"{program}\"")
+            let subcommand = quote(get_context_value(ContextKind::InvalidSubcommand).as_bytes());
+            format!("unknown command {subcommand} for \"{binary_name}\"")
         }
         (ErrorKind::MissingRequiredArgument, _) => {
-            let quoted = |flag: &String| format!("\"{}\"", name(flag).trim_start_matches('-'));
-            let flags: Vec<String> = texts(ContextKind::InvalidArg).iter().map(quoted).collect();
+            let quote_flag =
+                |flag: &String| format!("\"{}\"", strip_value_name(flag).trim_start_matches('-'));
+            let flags: Vec<String> =
+                get_context_values(ContextKind::InvalidArg).iter().map(quote_flag).collect();
             format!("required flag(s) {} not set", flags.join(", "))
         }
         (ErrorKind::InvalidValue, _) => format!("flag needs an argument: {flag}"),
-        (ErrorKind::ValueValidation, Some(why)) => {
-            let value = quote(text(ContextKind::InvalidValue).as_bytes());
-            format!("invalid argument {value} for \"{flag}\" flag: {why}")
+        (ErrorKind::ValueValidation, Some(cause)) => {
+            let value = quote(get_context_value(ContextKind::InvalidValue).as_bytes());
+            format!("invalid argument {value} for \"{flag}\" flag: {cause}")
         }
         (kind, _) => kind.to_string(),
     };
-    let meant = text(ContextKind::SuggestedArg) + &text(ContextKind::SuggestedSubcommand);
-    let hint = Some(meant).filter(|meant| !meant.is_empty());
-    let hint = hint.map(|meant| format!("\nDid you mean this?\n\t{meant}\n\n")).unwrap_or_default();
-    let command = path.iter().fold(program.to_owned(), |all, word| format!("{all} {word}"));
+
+    let suggestion = get_context_value(ContextKind::SuggestedArg)
+        + &get_context_value(ContextKind::SuggestedSubcommand);
+    let hint = if suggestion.is_empty() {
+        String::new()
+    } else {
+        format!("\nDid you mean this?\n\t{suggestion}\n\n")
+    };
+    let command =
+        path.iter().fold(binary_name.to_owned(), |parent, name| format!("{parent} {name}"));
     UsageError { message, usage: format!("{hint}Run '{command} --help' for usage.\n") }
 }

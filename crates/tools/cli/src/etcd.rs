@@ -1,4 +1,4 @@
-//! The commands that `etcd` has beside the member itself, whose flags are in `mainstay-config`.
+//! The subcommands and exit codes of `etcd`. The server's own flags are in `mainstay-config`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use crate::args::{Program, duration};
 /// A replicated key-value store.
 #[derive(Debug, Parser)]
 #[command(name = "etcd")]
+// RENAME Etcd=EtcdCommand
 pub enum Etcd {
     /// Forward TCP connections to the members of a cluster.
     #[command(subcommand)]
@@ -21,22 +22,23 @@ pub enum Etcd {
 
 impl Program for Etcd {}
 
-/// The commands of `gateway`.
+/// The subcommands of `gateway`.
 #[derive(Debug, Subcommand)]
 pub enum GatewayCommand {
     /// Start the gateway.
     Start(Box<Gateway>),
 }
 
-/// The commands of `grpc-proxy`.
+/// The subcommands of `grpc-proxy`.
 #[derive(Debug, Subcommand)]
 pub enum GrpcProxyCommand {
     /// Start the gRPC proxy.
     Start(Box<GrpcProxy>),
 }
 
-/// The flags by which a gateway or a proxy finds the members.
+/// Flags that control how the gateway or the gRPC proxy discovers the cluster members.
 #[derive(Args, Debug)]
+// RENAME Cluster=ClusterDiscoveryArgs
 pub struct Cluster {
     /// Comma-separated endpoints of the cluster.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "127.0.0.1:2379")]
@@ -54,23 +56,30 @@ pub struct Cluster {
 
 /// Flags of `gateway start`.
 #[derive(Args, Debug)]
+// RENAME Gateway=GatewayArgs
 pub struct Gateway {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
-    /// Where the members are.
+    /// How to discover the cluster members.
     #[command(flatten)]
     pub cluster: Cluster,
     /// CA file for verifying the certificates of members discovered through DNS.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub trusted_ca_file: PathBuf,
     /// Delay before retrying a member that did not respond.
-    #[arg(long, value_name = "DURATION", default_value = "1m0s", value_parser = duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "1m0s",
+        value_parser = duration
+    )]
     pub retry_delay: Duration,
 }
 
 /// Flags of `grpc-proxy start`.
 #[derive(Args, Debug)]
+// RENAME GrpcProxy=GrpcProxyArgs
 pub struct GrpcProxy {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
@@ -82,7 +91,7 @@ pub struct GrpcProxy {
     /// are listed.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub advertise_client_url: String,
-    /// Where the members are.
+    /// How to discover the cluster members.
     #[command(flatten)]
     pub cluster: Cluster,
     /// Interval at which the member list is refreshed from the cluster.
@@ -158,7 +167,12 @@ pub struct GrpcProxy {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
     pub grpc_keepalive_min_time: Duration,
     /// Interval between keepalive pings to clients; 0 disables them.
-    #[arg(long, value_name = "DURATION", default_value = "2h0m0s", value_parser = duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "2h0m0s",
+        value_parser = duration
+    )]
     pub grpc_keepalive_interval: Duration,
     /// Timeout for a keepalive ping to a client.
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
@@ -186,10 +200,10 @@ pub struct GrpcProxy {
     pub debug: bool,
 }
 
-/// Exit code of a member whose data is damaged or incomplete, and which could not repair it. It
-/// should be replaced if the other members have a quorum. This is `EX_DATAERR` of `sysexits.h`.
+/// Exit code of a member whose data is damaged or incomplete and could not be repaired. Replace
+/// the member if the others still have a quorum. This is `EX_DATAERR` from `sysexits.h`.
 pub const EXIT_REPLACE: u8 = 65;
 
-/// Exit code of a member whose committed entries the leader contradicts. It may hold the only copy
-/// of acknowledged writes, so an administrator has to decide. This is `EX_PROTOCOL`.
+/// Exit code of a member whose committed entries conflict with the leader's. It may hold the only
+/// copy of acknowledged writes, so an administrator must intervene. This is `EX_PROTOCOL`.
 pub const EXIT_DIVERGED: u8 = 76;

@@ -1,6 +1,7 @@
 //! The commands and flags of `etcdctl`.
 //!
-//! Each command counts its arguments itself, because etcdctl has an exit code of its own for that.
+//! Each command checks the number of its positional arguments itself instead of leaving it to
+//! clap, because upstream etcdctl reports a wrong number with a separate exit code.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -17,11 +18,12 @@ use crate::etcdutl::{Restore, SnapshotFile};
 #[command(
     after_help = "Every global option --x-y can also be set with the environment variable ETCDCTL_X_Y."
 )]
+// RENAME Etcdctl=EtcdctlArgs
 pub struct Etcdctl {
     /// The selected command.
     #[command(subcommand)]
     pub command: Command,
-    /// Flags of every command.
+    /// Flags that every command accepts.
     #[command(flatten, next_help_heading = "Global options")]
     pub global: Global,
 }
@@ -45,8 +47,9 @@ impl Program for Etcdctl {
     ];
 }
 
-/// Flags of every command.
+/// Flags that every `etcdctl` command accepts.
 #[derive(Args, Clone, Debug)]
+// RENAME Global=GlobalArgs
 pub struct Global {
     /// Comma-separated etcd endpoints.
     #[arg(
@@ -70,16 +73,40 @@ pub struct Global {
     #[arg(long, global = true)]
     pub hex: bool,
     /// Timeout for a connection attempt.
-    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "2s",
+        value_parser = duration
+    )]
     pub dial_timeout: Duration,
     /// Timeout for short-running commands.
-    #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = duration
+    )]
     pub command_timeout: Duration,
     /// Idle time before a keepalive probe is sent.
-    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "2s",
+        value_parser = duration
+    )]
     pub keepalive_time: Duration,
     /// Timeout for a keepalive probe.
-    #[arg(long, global = true, value_name = "DURATION", default_value = "6s", value_parser = duration)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "6s",
+        value_parser = duration
+    )]
     pub keepalive_timeout: Duration,
     /// Maximum request size in bytes (0: 2 MiB).
     #[arg(long, global = true, value_name = "N", default_value = "0")]
@@ -122,8 +149,9 @@ pub struct Global {
     pub discovery_srv_name: String,
 }
 
-/// The commands of `etcdctl`.
+/// The subcommands of `etcdctl`.
 #[derive(Debug, Subcommand)]
+// RENAME Command=EtcdctlCommand
 pub enum Command {
     /// Read keys.
     Get(Get),
@@ -178,7 +206,7 @@ pub enum Command {
     /// Read, verify and restore a continuous backup, and recover keys from it.
     #[command(subcommand)]
     Archive(crate::archive::Archive),
-    /// See what the cluster holds and does.
+    /// Commands for inspecting the cluster's contents and activity.
     #[command(flatten)]
     Insight(crate::insight::Insight),
     /// Test Mainstay on a private copy of a running cluster, without writing to the cluster.
@@ -199,6 +227,7 @@ pub enum Command {
 
 /// Arguments of `trial`.
 #[derive(Args, Debug)]
+// RENAME Trial=TrialArgs
 pub struct Trial {
     /// The member's pod manifest, systemd unit, environment file or configuration file (default
     /// with --kubeadm: etcd.yaml).
@@ -230,6 +259,7 @@ pub struct Trial {
 
 /// Arguments of `get`.
 #[derive(Args, Debug)]
+// RENAME Get=GetArgs
 pub struct Get {
     /// The keys to read.
     #[command(flatten)]
@@ -275,8 +305,9 @@ pub struct Get {
     pub stream: bool,
 }
 
-/// A key, or a range of keys.
+/// Arguments that select a key or a range of keys.
 #[derive(Args, Debug)]
+// RENAME KeyRange=KeyRangeArgs
 pub struct KeyRange {
     /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
@@ -291,6 +322,7 @@ pub struct KeyRange {
 
 /// Arguments of `put`.
 #[derive(Args, Debug)]
+// RENAME Put=PutArgs
 pub struct Put {
     /// Key and value. If the value is omitted, it is read from standard input.
     #[arg(value_names = ["KEY", "VALUE"])]
@@ -311,6 +343,7 @@ pub struct Put {
 
 /// Arguments of `del`.
 #[derive(Args, Debug)]
+// RENAME Del=DelArgs
 pub struct Del {
     /// The keys to delete.
     #[command(flatten)]
@@ -325,9 +358,11 @@ pub struct Del {
 
 /// Arguments of `txn`.
 #[derive(Args, Debug)]
+// RENAME Txn=TxnArgs
 pub struct Txn {
     /// This command accepts no arguments.
     #[command(flatten)]
+    // RENAME surplus=extra
     pub surplus: NoArguments,
     /// Prompt for each part.
     #[arg(short = 'i', long)]
@@ -336,6 +371,7 @@ pub struct Txn {
 
 /// Arguments of `compaction`.
 #[derive(Args, Debug)]
+// RENAME Compaction=CompactionArgs
 pub struct Compaction {
     /// The oldest revision to keep.
     #[arg(value_name = "REVISION")]
@@ -347,6 +383,7 @@ pub struct Compaction {
 
 /// Arguments of `watch`, also in a line of `watch -i`.
 #[derive(Parser, Debug)]
+// RENAME Watch=WatchArgs
 pub struct Watch {
     /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
@@ -373,8 +410,9 @@ pub struct Watch {
 
 impl Program for Watch {}
 
-/// The commands of `lease`.
+/// The subcommands of `lease`.
 #[derive(Debug, Subcommand)]
+// RENAME Lease=LeaseCommand
 pub enum Lease {
     /// Grant a lease.
     Grant(LeaseGrant),
@@ -390,14 +428,16 @@ pub enum Lease {
 
 /// Arguments of `lease grant`.
 #[derive(Args, Debug)]
+// RENAME LeaseGrant=LeaseGrantArgs
 pub struct LeaseGrant {
     /// Time to live, in seconds.
     #[arg(value_name = "TTL")]
     pub args: Vec<OsString>,
 }
 
-/// The argument that names a lease.
+/// The positional lease ID argument.
 #[derive(Args, Debug)]
+// RENAME LeaseId=LeaseIdArgs
 pub struct LeaseId {
     /// ID of the lease, in hexadecimal.
     #[arg(value_name = "LEASE")]
@@ -406,8 +446,9 @@ pub struct LeaseId {
 
 /// Arguments of `lease timetolive`.
 #[derive(Args, Debug)]
+// RENAME LeaseTimeToLive=LeaseTimeToLiveArgs
 pub struct LeaseTimeToLive {
-    /// The lease.
+    /// The lease to query.
     #[command(flatten)]
     pub lease: LeaseId,
     /// Also print the keys of the lease.
@@ -417,8 +458,9 @@ pub struct LeaseTimeToLive {
 
 /// Arguments of `lease keep-alive`.
 #[derive(Args, Debug)]
+// RENAME LeaseKeepAlive=LeaseKeepAliveArgs
 pub struct LeaseKeepAlive {
-    /// The lease.
+    /// The lease to renew.
     #[command(flatten)]
     pub lease: LeaseId,
     /// Renew the lease once.
@@ -428,6 +470,7 @@ pub struct LeaseKeepAlive {
 
 /// Arguments of `lock`.
 #[derive(Args, Debug)]
+// RENAME Lock=LockArgs
 pub struct Lock {
     /// Name of the lock, and optionally a command with its arguments.
     #[arg(value_names = ["NAME", "COMMAND"])]
@@ -439,6 +482,7 @@ pub struct Lock {
 
 /// Arguments of `elect`.
 #[derive(Args, Debug)]
+// RENAME Elect=ElectArgs
 pub struct Elect {
     /// Name of the election, and the value to announce as its leader.
     #[arg(value_names = ["NAME", "PROPOSAL"])]
@@ -448,8 +492,9 @@ pub struct Elect {
     pub listen: bool,
 }
 
-/// The commands of `member`.
+/// The subcommands of `member`.
 #[derive(Debug, Subcommand)]
+// RENAME Member=MemberCommand
 pub enum Member {
     /// Add a member to the cluster.
     Add(MemberAdd),
@@ -465,6 +510,7 @@ pub enum Member {
 
 /// Arguments of `member add`.
 #[derive(Args, Debug)]
+// RENAME MemberAdd=MemberAddArgs
 pub struct MemberAdd {
     /// Name of the new member.
     #[arg(value_name = "NAME")]
@@ -480,8 +526,9 @@ pub struct MemberAdd {
     pub promote_when_ready: bool,
 }
 
-/// The argument that names a member.
+/// The positional member ID argument.
 #[derive(Args, Debug)]
+// RENAME MemberId=MemberIdArgs
 pub struct MemberId {
     /// ID of the member, in hexadecimal.
     #[arg(value_name = "MEMBER")]
@@ -490,8 +537,9 @@ pub struct MemberId {
 
 /// Arguments of `member update`.
 #[derive(Args, Debug)]
+// RENAME MemberUpdate=MemberUpdateArgs
 pub struct MemberUpdate {
-    /// The member.
+    /// The member to update.
     #[command(flatten)]
     pub member: MemberId,
     /// Peer URLs of the member, separated by commas.
@@ -501,14 +549,16 @@ pub struct MemberUpdate {
 
 /// Arguments of `member list`.
 #[derive(Args, Debug)]
+// RENAME MemberList=MemberListArgs
 pub struct MemberList {
     /// Linearizable (l) or serializable (s).
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub consistency: String,
 }
 
-/// The commands of `downgrade`.
+/// The subcommands of `downgrade`.
 #[derive(Debug, Subcommand)]
+// RENAME Downgrade=DowngradeCommand
 pub enum Downgrade {
     /// Check whether the cluster could be downgraded.
     Validate(TargetVersion),
@@ -518,16 +568,18 @@ pub enum Downgrade {
     Cancel,
 }
 
-/// The argument of a downgrade.
+/// Arguments of `downgrade validate` and `downgrade enable`.
 #[derive(Args, Debug)]
+// RENAME TargetVersion=TargetVersionArgs
 pub struct TargetVersion {
     /// The target version, as X.Y.
     #[arg(value_name = "VERSION")]
     pub args: Vec<OsString>,
 }
 
-/// The commands of `upgrade`.
+/// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
+// RENAME Upgrade=UpgradeCommand
 pub enum Upgrade {
     /// Print the members' versions and anything that blocks an upgrade.
     Status,
@@ -535,8 +587,9 @@ pub enum Upgrade {
     Finalize,
 }
 
-/// The commands of `endpoint`.
+/// The subcommands of `endpoint`.
 #[derive(Debug, Subcommand)]
+// RENAME Endpoint=EndpointCommand
 pub enum Endpoint {
     /// Check whether the endpoints are healthy.
     Health(Endpoints),
@@ -546,8 +599,9 @@ pub enum Endpoint {
     Hashkv(EndpointHashKv),
 }
 
-/// The flag that chooses the members to ask.
+/// The flag that selects which members a per-endpoint command contacts.
 #[derive(Args, Debug)]
+// RENAME Endpoints=EndpointSelectionArgs
 pub struct Endpoints {
     /// Use all members of the cluster as endpoints.
     #[arg(long)]
@@ -556,8 +610,9 @@ pub struct Endpoints {
 
 /// Arguments of `endpoint hashkv`.
 #[derive(Args, Debug)]
+// RENAME EndpointHashKv=EndpointHashKvArgs
 pub struct EndpointHashKv {
-    /// The members to ask.
+    /// The members to query.
     #[command(flatten)]
     pub endpoints: Endpoints,
     /// Up to this revision (0: the latest).
@@ -565,8 +620,9 @@ pub struct EndpointHashKv {
     pub rev: i64,
 }
 
-/// The commands of `alarm`.
+/// The subcommands of `alarm`.
 #[derive(Debug, Subcommand)]
+// RENAME Alarm=AlarmCommand
 pub enum Alarm {
     /// List the active alarms.
     List,
@@ -574,8 +630,9 @@ pub enum Alarm {
     Disarm,
 }
 
-/// The commands of `auth`.
+/// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
+// RENAME Auth=AuthCommand
 pub enum Auth {
     /// Enable authentication.
     Enable(NoArguments),
@@ -585,8 +642,9 @@ pub enum Auth {
     Status(NoArguments),
 }
 
-/// The commands of `user`.
+/// The subcommands of `user`.
 #[derive(Debug, Subcommand)]
+// RENAME User=UserCommand
 pub enum User {
     /// Add a user.
     Add(UserAdd),
@@ -604,8 +662,9 @@ pub enum User {
     RevokeRole(UserAndRole),
 }
 
-/// The argument that names a user or a role.
+/// The positional argument with a user or role name.
 #[derive(Args, Debug)]
+// RENAME Name=UserOrRoleNameArgs
 pub struct Name {
     /// Name of the user or role.
     #[arg(value_name = "NAME")]
@@ -614,6 +673,7 @@ pub struct Name {
 
 /// Arguments of `user add`.
 #[derive(Args, Debug)]
+// RENAME UserAdd=UserAddArgs
 pub struct UserAdd {
     /// Name of the user, or name:password.
     #[arg(value_name = "NAME")]
@@ -631,8 +691,9 @@ pub struct UserAdd {
 
 /// Arguments of `user get`.
 #[derive(Args, Debug)]
+// RENAME UserGet=UserGetArgs
 pub struct UserGet {
-    /// The user.
+    /// The user to look up.
     #[command(flatten)]
     pub user: Name,
     /// Also print the permissions of the roles.
@@ -642,8 +703,9 @@ pub struct UserGet {
 
 /// Arguments of `user passwd`.
 #[derive(Args, Debug)]
+// RENAME UserPasswd=UserPasswdArgs
 pub struct UserPasswd {
-    /// The user.
+    /// The user whose password is changed.
     #[command(flatten)]
     pub user: Name,
     /// Prompt for the password (default true); if false, read it from standard input.
@@ -651,16 +713,18 @@ pub struct UserPasswd {
     pub interactive: bool,
 }
 
-/// The arguments that name a user and a role.
+/// Arguments of `user grant-role` and `user revoke-role`.
 #[derive(Args, Debug)]
+// RENAME UserAndRole=UserAndRoleArgs
 pub struct UserAndRole {
     /// Names of the user and of the role.
     #[arg(value_names = ["USER", "ROLE"])]
     pub args: Vec<OsString>,
 }
 
-/// The commands of `role`.
+/// The subcommands of `role`.
 #[derive(Debug, Subcommand)]
+// RENAME Role=RoleCommand
 pub enum Role {
     /// Add a role.
     Add(Name),
@@ -678,28 +742,33 @@ pub enum Role {
 
 /// Arguments of `role grant-permission`.
 #[derive(Args, Debug)]
+// RENAME RoleGrant=RoleGrantArgs
 pub struct RoleGrant {
     /// The role; read, write or readwrite; a key or a range.
     #[arg(value_names = ["ROLE", "TYPE", "KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
-    /// How the key is widened to a range.
+    /// Flags that extend the key to a range.
     #[command(flatten)]
+    // RENAME extent=range_flags
     pub extent: Extent,
 }
 
 /// Arguments of `role revoke-permission`.
 #[derive(Args, Debug)]
+// RENAME RoleRevoke=RoleRevokeArgs
 pub struct RoleRevoke {
     /// The role, and a key or a range.
     #[arg(value_names = ["ROLE", "KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
-    /// How the key is widened to a range.
+    /// Flags that extend the key to a range.
     #[command(flatten)]
+    // RENAME extent=range_flags
     pub extent: Extent,
 }
 
-/// The flags that widen the key of a permission to a range.
+/// Flags that extend a permission from a single key to a key range.
 #[derive(Args, Debug)]
+// RENAME Extent=PermissionRangeArgs
 pub struct Extent {
     /// All keys with this prefix.
     #[arg(long)]
@@ -711,6 +780,7 @@ pub struct Extent {
 
 /// Arguments of `defrag`.
 #[derive(Args, Debug)]
+// RENAME Defrag=DefragArgs
 pub struct Defrag {
     /// The members to defragment.
     #[command(flatten)]
@@ -720,8 +790,9 @@ pub struct Defrag {
     pub data_dir: Option<PathBuf>,
 }
 
-/// The commands of `snapshot`.
+/// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
+// RENAME Snapshot=SnapshotCommand
 pub enum Snapshot {
     /// Write a snapshot of one endpoint to a file.
     Save(SnapshotFile),
@@ -733,6 +804,7 @@ pub enum Snapshot {
 
 /// Arguments of `make-mirror`.
 #[derive(Args, Debug)]
+// RENAME MakeMirror=MakeMirrorArgs
 pub struct MakeMirror {
     /// Endpoints of the destination cluster.
     #[arg(value_name = "DESTINATION")]
@@ -772,8 +844,9 @@ pub struct MakeMirror {
     pub dest_password: String,
 }
 
-/// The commands of `check`.
+/// The subcommands of `check`.
 #[derive(Debug, Subcommand)]
+// RENAME Check=CheckCommand
 pub enum Check {
     /// Check whether the cluster is fast enough for a load.
     Perf(CheckLoad),
@@ -783,6 +856,7 @@ pub enum Check {
 
 /// Arguments of `check perf` and `check datascale`.
 #[derive(Args, Debug)]
+// RENAME CheckLoad=CheckLoadArgs
 pub struct CheckLoad {
     /// Size of the load: s(mall), m(edium), l(arge) or xl (xLarge).
     #[arg(long, value_name = "SIZE", default_value = "s")]

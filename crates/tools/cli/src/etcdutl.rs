@@ -1,6 +1,7 @@
 //! The commands and flags of `etcdutl`.
 //!
-//! Each command counts its arguments itself, because etcdutl has an exit code of its own for that.
+//! Each command checks the number of its positional arguments itself instead of leaving it to
+//! clap, because upstream etcdutl reports a wrong number with a separate exit code.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use crate::args::{NoArguments, Program, Shell, duration};
 /// Operate on an etcd data directory or database file without a server.
 #[derive(Parser, Debug)]
 #[command(name = "etcdutl", next_help_heading = "Global options")]
+// RENAME Etcdutl=EtcdutlArgs
 pub struct Etcdutl {
     /// The selected command.
     #[command(subcommand)]
@@ -21,7 +23,13 @@ pub struct Etcdutl {
     #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
     pub write_out: String,
     /// How long to wait for a locked file (0s: forever).
-    #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "10s",
+        value_parser = duration
+    )]
     pub timeout: Duration,
 }
 
@@ -40,8 +48,9 @@ impl Program for Etcdutl {
     ];
 }
 
-/// The commands of `etcdutl`.
+/// The subcommands of `etcdutl`.
 #[derive(Debug, Subcommand)]
+// RENAME Command=EtcdutlCommand
 pub enum Command {
     /// Check and restore snapshot files.
     #[command(subcommand)]
@@ -86,8 +95,9 @@ pub enum Command {
     Options,
 }
 
-/// The commands of `snapshot`.
+/// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
+// RENAME Snapshot=OfflineSnapshotCommand
 pub enum Snapshot {
     /// Print the hash, revision, key count and size of a snapshot file.
     Status(SnapshotFile),
@@ -95,8 +105,9 @@ pub enum Snapshot {
     Restore(Restore),
 }
 
-/// The argument that names a snapshot file.
+/// Arguments that specify a snapshot file and its encryption keys.
 #[derive(Args, Debug)]
+// RENAME SnapshotFile=SnapshotFileArgs
 pub struct SnapshotFile {
     /// The snapshot file.
     #[arg(value_name = "FILE")]
@@ -106,8 +117,9 @@ pub struct SnapshotFile {
     pub encryption_provider_config: Option<PathBuf>,
 }
 
-/// The commands of `encryption`.
+/// The subcommands of `encryption`.
 #[derive(Debug, Subcommand)]
+// RENAME Encryption=EncryptionCommand
 pub enum Encryption {
     /// Decrypt a snapshot file, so that upstream etcdutl can restore it too.
     Decrypt {
@@ -123,6 +135,7 @@ pub enum Encryption {
 
 /// Arguments of `snapshot restore`.
 #[derive(Args, Debug)]
+// RENAME Restore=SnapshotRestoreArgs
 pub struct Restore {
     /// The file to restore.
     #[command(flatten)]
@@ -164,17 +177,20 @@ pub struct Restore {
 
 /// Arguments of `defrag`.
 #[derive(Args, Debug)]
+// RENAME Defrag=OfflineDefragArgs
 pub struct Defrag {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// This command accepts no arguments.
     #[command(flatten)]
+    // RENAME surplus=extra
     pub surplus: NoArguments,
 }
 
 /// Arguments of `hashkv`.
 #[derive(Args, Debug)]
+// RENAME HashKv=HashKvArgs
 pub struct HashKv {
     /// The database file.
     #[arg(value_name = "FILE")]
@@ -186,6 +202,7 @@ pub struct HashKv {
 
 /// Arguments of `migrate`.
 #[derive(Args, Debug)]
+// RENAME Migrate=MigrateArgs
 pub struct Migrate {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
@@ -198,11 +215,13 @@ pub struct Migrate {
     pub force: bool,
     /// This command accepts no arguments.
     #[command(flatten)]
+    // RENAME surplus=extra
     pub surplus: NoArguments,
 }
 
-/// The flags that name the directories of a member.
+/// Flags that specify a member's data and WAL directories.
 #[derive(Args, Debug)]
+// RENAME Directories=DataDirArgs
 pub struct Directories {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
@@ -212,11 +231,13 @@ pub struct Directories {
     pub wal_dir: PathBuf,
     /// This command accepts no arguments.
     #[command(flatten)]
+    // RENAME surplus=extra
     pub surplus: NoArguments,
 }
 
-/// The commands of `check`.
+/// The subcommands of `check`.
 #[derive(Debug, Subcommand)]
+// RENAME Check=OfflineCheckCommand
 pub enum Check {
     /// Check for v2 data that newer versions reject.
     V2store(Directories),
@@ -224,6 +245,7 @@ pub enum Check {
 
 /// Arguments of `repair`.
 #[derive(Args, Debug)]
+// RENAME Repair=RepairArgs
 pub struct Repair {
     /// The member to repair.
     #[command(flatten)]
@@ -235,6 +257,7 @@ pub struct Repair {
 
 /// Arguments of `recover`.
 #[derive(Args, Debug)]
+// RENAME Recover=RecoverArgs
 pub struct Recover {
     /// The data directories of the surviving members.
     #[arg(value_name = "DATA_DIR")]
@@ -249,6 +272,7 @@ pub struct Recover {
 
 /// Arguments of `dump-logs`. Flags may have a single dash, as with Go's flag package.
 #[derive(Args, Debug)]
+// RENAME DumpLogs=DumpLogsArgs
 pub struct DumpLogs {
     /// The data directory.
     #[arg(value_name = "DATA_DIR")]
@@ -276,8 +300,9 @@ pub struct DumpLogs {
     pub raw: bool,
 }
 
-/// The commands of `dump-db`.
+/// The subcommands of `dump-db`.
 #[derive(Debug, Subcommand)]
+// RENAME DumpDb=DumpDbCommand
 pub enum DumpDb {
     /// List the buckets.
     ListBucket(Db),
@@ -289,8 +314,9 @@ pub enum DumpDb {
     Hash(Db),
 }
 
-/// The argument that names a db.
+/// The positional argument with the path of a data directory or database file.
 #[derive(Args, Debug)]
+// RENAME Db=DbPathArgs
 pub struct Db {
     /// A data directory or a database file.
     #[arg(value_name = "DB")]
@@ -299,6 +325,7 @@ pub struct Db {
 
 /// Arguments of `dump-db iterate-bucket`.
 #[derive(Args, Debug)]
+// RENAME IterateBucket=IterateBucketArgs
 pub struct IterateBucket {
     /// A data directory or a database file, and the bucket.
     #[arg(value_names = ["DB", "BUCKET"])]
@@ -313,14 +340,16 @@ pub struct IterateBucket {
 
 /// Arguments of `dump-db scan-keys`.
 #[derive(Args, Debug)]
+// RENAME ScanKeys=ScanKeysArgs
 pub struct ScanKeys {
     /// A data directory or a database file, and the first revision.
     #[arg(value_names = ["DB", "REVISION"])]
     pub args: Vec<OsString>,
 }
 
-/// The commands of `bbolt`.
+/// The subcommands of `bbolt`.
 #[derive(Debug, Subcommand)]
+// RENAME Bbolt=BboltCommand
 pub enum Bbolt {
     /// Check whether the pages are intact.
     Check(DbFile),
@@ -340,8 +369,9 @@ pub enum Bbolt {
     Stats(DbFile),
 }
 
-/// The argument that names a db file.
+/// The positional argument with the path of a database file.
 #[derive(Args, Debug)]
+// RENAME DbFile=DbFileArgs
 pub struct DbFile {
     /// The database file.
     #[arg(value_name = "FILE")]
@@ -350,6 +380,7 @@ pub struct DbFile {
 
 /// Arguments of `bbolt keys`.
 #[derive(Args, Debug)]
+// RENAME BboltKeys=BboltKeysArgs
 pub struct BboltKeys {
     /// The database file and the bucket.
     #[arg(value_names = ["FILE", "BUCKET"])]
@@ -361,6 +392,7 @@ pub struct BboltKeys {
 
 /// Arguments of `bbolt get`.
 #[derive(Args, Debug)]
+// RENAME BboltGet=BboltGetArgs
 pub struct BboltGet {
     /// The database file, the bucket and the key.
     #[arg(value_names = ["FILE", "BUCKET", "KEY"])]
@@ -375,6 +407,7 @@ pub struct BboltGet {
 
 /// Arguments of `bbolt page`.
 #[derive(Args, Debug)]
+// RENAME BboltPage=BboltPageArgs
 pub struct BboltPage {
     /// The database file and the page IDs.
     #[arg(value_names = ["FILE", "PAGE"])]

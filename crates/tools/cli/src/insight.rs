@@ -1,4 +1,4 @@
-//! The commands of `etcdctl` that show what a cluster holds and does (docs/insight.md).
+//! The `etcdctl` commands for inspecting a cluster's contents and activity (docs/insight.md).
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,8 +9,9 @@ use clap::{Args, Subcommand};
 use crate::archive::Time;
 use crate::args::duration;
 
-/// The commands. etcd's `etcdctl` has none of them.
+/// The inspection commands, none of which exist in upstream `etcdctl`.
 #[derive(Debug, Subcommand)]
+// RENAME Insight=InsightCommand
 pub enum Insight {
     /// Print a value in readable form, such as a Kubernetes object as YAML.
     Show(Show),
@@ -33,8 +34,9 @@ pub enum Insight {
     Settings(Settings),
 }
 
-/// A snapshot file in place of a cluster.
+/// Flags for inspecting a snapshot file instead of a running cluster.
 #[derive(Args, Debug, Default)]
+// RENAME Offline=OfflineSnapshotArgs
 pub struct Offline {
     /// Read this snapshot file instead of a cluster. Requires space for a copy in TMPDIR.
     #[arg(long, value_name = "FILE")]
@@ -46,6 +48,7 @@ pub struct Offline {
 
 /// Arguments of `show`.
 #[derive(Args, Debug)]
+// RENAME Show=ShowArgs
 pub struct Show {
     /// The key.
     #[arg(id = "stored_key", value_name = "KEY")]
@@ -62,13 +65,14 @@ pub struct Show {
     /// Also print metadata.managedFields.
     #[arg(long)]
     pub show_managed_fields: bool,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
 /// Arguments of `history`.
 #[derive(Args, Debug)]
+// RENAME History=HistoryArgs
 pub struct History {
     /// The key, or a key prefix with --prefix.
     #[arg(id = "stored_key", value_name = "KEY")]
@@ -86,15 +90,21 @@ pub struct History {
     #[arg(long)]
     pub reveal: bool,
     /// Print at most this many rows, up to 999.
-    #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..1000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "20",
+        value_parser = clap::value_parser!(u32).range(1..1000)
+    )]
     pub limit: u32,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
 /// Arguments of `du`.
 #[derive(Args, Debug)]
+// RENAME Du=DiskUsageArgs
 pub struct Du {
     /// Show only keys under this prefix.
     pub prefix: Option<OsString>,
@@ -104,19 +114,29 @@ pub struct Du {
     /// Print at most this many rows (0: up to 1,000).
     #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
 /// Arguments of `top`.
 #[derive(Args, Debug)]
+// RENAME Top=TopArgs
 pub struct Top {
     /// The initial view; if the output is piped, the only one.
-    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "events", "memory"])]
+    #[arg(
+        long,
+        value_name = "LIST",
+        value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "events", "memory"]
+    )]
     pub view: Option<String>,
     /// Show this point in time within the last day: 03:10, 2026-12-22T03:10:00Z, or -15m.
-    #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_time_or_time_of_day,
+        allow_hyphen_values = true
+    )]
     pub at: Option<Time>,
     /// The interval over which rates are calculated (default: 10s, or 1m with --at).
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -124,19 +144,25 @@ pub struct Top {
     /// If the output is piped, print at most this many rows per list (0: all).
     #[arg(long, value_name = "N", default_value = "10")]
     pub limit: u32,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
 /// Arguments of `slow` and `events`.
 #[derive(Args, Debug)]
+// RENAME Events=EventsArgs
 pub struct Events {
     /// How far to look back.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
     pub since: Duration,
     /// End at this time: 03:10, 2026-12-22T03:10:00Z, or -15m.
-    #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_time_or_time_of_day,
+        allow_hyphen_values = true
+    )]
     pub at: Option<Time>,
     /// Print at most this many rows (0: all).
     #[arg(long, value_name = "N", default_value = "20")]
@@ -145,28 +171,31 @@ pub struct Events {
 
 /// Arguments of `doctor`.
 #[derive(Args, Debug)]
+// RENAME Doctor=DoctorArgs
 pub struct Doctor {
     /// Also read every value, to find undecodable objects and old encryption keys.
     #[arg(long)]
     pub values: bool,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
 /// Arguments of `console`.
 #[derive(Args, Debug)]
+// RENAME Console=ConsoleArgs
 pub struct Console {
     /// The port on 127.0.0.1 (0: any free port).
     #[arg(long, value_name = "N", default_value = "2390")]
     pub port: u16,
-    /// The source.
+    /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
     pub offline: Offline,
 }
 
-/// Commands of `settings`. Each goes to all members.
+/// The subcommands of `settings`, each of which is sent to all members.
 #[derive(Debug, Subcommand)]
+// RENAME Settings=SettingsCommand
 pub enum Settings {
     /// List the settings that can be changed at runtime.
     List,
@@ -187,17 +216,20 @@ pub enum Settings {
     },
 }
 
-/// Also takes a local time of day, which is the last one that has passed.
-fn moment(text: &str) -> Result<Time, crate::archive::TimeError> {
-    let last = || {
-        let now = jiff::ZonedDateTime::now();
-        let today = now
-            .with()
-            .time(text.parse().ok().filter(|_| text.len() <= "03:10:00".len())?)
-            .build()
-            .ok()?;
-        let at = if today > now { today.yesterday().ok()? } else { today };
-        at.timestamp().as_millisecond().try_into().ok()
-    };
-    crate::archive::time(text).or_else(|error| last().map(Time).ok_or(error))
+/// Parses an absolute time, a relative time, or a local time of day such as `03:10`.
+fn parse_time_or_time_of_day(text: &str) -> Result<Time, crate::archive::TimeError> {
+    crate::archive::parse_time(text).or_else(|error| parse_time_of_day(text).ok_or(error))
+}
+
+/// Parses a local time of day and returns its most recent occurrence, today or yesterday.
+fn parse_time_of_day(text: &str) -> Option<Time> {
+    // jiff would also accept a full date and time, and ignore the date.
+    if text.len() > "03:10:00".len() {
+        return None;
+    }
+
+    let now = jiff::ZonedDateTime::now();
+    let time_today = now.with().time(text.parse().ok()?).build().ok()?;
+    let last_occurrence = if time_today > now { time_today.yesterday().ok()? } else { time_today };
+    last_occurrence.timestamp().as_millisecond().try_into().ok().map(Time)
 }

@@ -1,5 +1,5 @@
-//! JSON as Go's encoding/json prints etcd's messages: ordered fields, zero fields omitted, 64-bit
-//! numbers as numbers, bytes in base64, HTML characters escaped.
+//! JSON output that matches Go's `encoding/json`: fields keep their order, zero values are
+//! omitted, 64-bit integers are unquoted, bytes are base64, and HTML characters are escaped.
 
 mod message;
 
@@ -8,7 +8,7 @@ pub use message::message_fields;
 use mainstay_types::{base64, gojson};
 use serde::{Serialize, Serializer};
 
-/// A JSON value with its fields in order. `serde_json::Value` sorts them.
+/// A JSON value that preserves field order, unlike `serde_json::Value`, which sorts the fields.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(untagged)]
 pub enum Json {
@@ -16,82 +16,90 @@ pub enum Json {
     Null,
     /// `true` or `false`.
     Bool(bool),
-    /// A whole number of up to 64 bits.
+    /// A signed or unsigned integer of up to 64 bits.
     Number(i128),
     /// A string.
     Text(String),
     /// An array.
     List(Vec<Json>),
-    /// An object, its fields in this order.
-    #[serde(serialize_with = "in_order")]
+    /// An object whose fields are serialized in the given order.
+    #[serde(serialize_with = "serialize_in_order")]
     Object(Vec<(String, Json)>),
 }
 
 impl Json {
-    /// Returns bytes as a base64 string.
+    /// Encodes bytes as a base64 JSON string.
+    // RENAME bytes=from_bytes
     pub fn bytes(bytes: &[u8]) -> Json {
         Json::Text(base64::encode(bytes))
     }
 
     /// Formats the value on one line, without spaces.
+    // RENAME line=to_compact_string
     pub fn line(&self) -> String {
         gojson::to_string(self)
     }
 
-    /// Formats the value as the fields of a log line.
+    /// Formats the value on one line with spaces after separators, like the fields of a log line.
+    // RENAME spaced=to_spaced_string
     pub fn spaced(&self) -> String {
         gojson::to_spaced_string(self)
     }
 }
 
-fn in_order<S: Serializer>(fields: &[(String, Json)], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_map(fields.iter().map(|(name, value)| (name, value)))
+fn serialize_in_order<S: Serializer>(
+    fields: &[(String, Json)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
 }
 
-/// Builder for an object. The `opt_` methods omit zero values, as `omitempty` does.
+/// Builds a JSON object. The `opt_` methods omit zero values, like Go's `omitempty`.
 #[derive(Default)]
+// RENAME Object=JsonObjectBuilder
 pub struct Object(Vec<(String, Json)>);
 
 impl Object {
-    /// Adds a field.
+    /// Appends a field with any JSON value.
     pub fn with(mut self, name: &str, value: Json) -> Object {
         self.0.push((name.to_owned(), value));
         self
     }
 
-    /// Adds a number.
+    /// Appends an integer field, even if it is 0.
     pub fn number(self, name: &str, value: impl Into<i128>) -> Object {
-        let value = value.into();
-        self.with(name, Json::Number(value))
+        self.with(name, Json::Number(value.into()))
     }
 
-    /// Adds a number unless it is 0.
+    /// Appends an integer field unless it is 0.
     pub fn opt_number(self, name: &str, value: impl Into<i128>) -> Object {
         let value = value.into();
         if value == 0 { self } else { self.with(name, Json::Number(value)) }
     }
 
-    /// Adds a string.
+    /// Appends a string field, even if it is empty.
     pub fn text(self, name: &str, value: &str) -> Object {
         self.with(name, Json::Text(value.to_owned()))
     }
 
-    /// Adds a string unless it is empty.
+    /// Appends a string field unless it is empty.
     pub fn opt_text(self, name: &str, value: &str) -> Object {
         if value.is_empty() { self } else { self.text(name, value) }
     }
 
-    /// Adds `true`, or nothing for `false`.
+    /// Appends a boolean field unless it is `false`.
+    // RENAME opt_true=opt_bool
     pub fn opt_true(self, name: &str, value: bool) -> Object {
         if value { self.with(name, Json::Bool(true)) } else { self }
     }
 
-    /// Adds a list unless it is empty.
+    /// Appends an array field unless it is empty.
     pub fn opt_list(self, name: &str, items: Vec<Json>) -> Object {
         if items.is_empty() { self } else { self.with(name, Json::List(items)) }
     }
 
-    /// Adds a value if there is one.
+    /// Appends a field unless `value` is `None`.
+    // RENAME opt=opt_value
     pub fn opt(self, name: &str, value: Option<Json>) -> Object {
         match value {
             Some(value) => self.with(name, value),
@@ -99,7 +107,8 @@ impl Object {
         }
     }
 
-    /// Returns the object.
+    /// Returns the finished object, with its fields in insertion order.
+    // RENAME end=build
     pub fn end(self) -> Json {
         Json::Object(self.0)
     }
@@ -110,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_fields_are_left_out_and_signs_escaped() {
+    fn json_object_omits_zero_fields_and_escapes_html_characters() {
         let json =
             Object::default().opt_number("a", 0).number("b", u64::MAX).text("c", "<\"&\n").end();
         assert_eq!(json.line(), r#"{"b":18446744073709551615,"c":"\u003c\"\u0026\n"}"#);

@@ -1,7 +1,11 @@
-//! The command lines of etcd's tools, and formatters for values in Go's style.
+//! Command-line definitions of `etcd`, `etcdctl` and `etcdutl`, and Go-compatible formatting.
 //!
-//! The types in [`etcd`], [`etcdctl`] and [`etcdutl`] drive parser, help, shell completions and man
-//! pages.
+//! The clap types in [`etcd`], [`etcdctl`] and [`etcdutl`] are the single source for argument
+//! parsing, help, shell completions and man pages, so the doc comments of their flags and commands
+//! are visible to users. This crate does not execute commands, and must not depend on the client,
+//! the server or the storage crates.
+//!
+//! Start reading at [`args`], which adapts clap to the syntax that upstream's tools accept.
 
 pub mod archive;
 pub mod args;

@@ -1,59 +1,79 @@
-//! Parsers for numbers, with the rules and errors of Go's strconv.
+//! Integer parsers that follow the rules and error messages of Go's `strconv`.
 
-use std::num::IntErrorKind as Kind;
+use std::num::IntErrorKind;
 
 use mainstay_types::number;
 
 use crate::quote::quote;
 
-/// A text that is no number of the wanted type.
+/// The error for an invalid or out-of-range integer, formatted like Go's `strconv.NumError`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("strconv.{function}: parsing {}: {why}", quote(.text.as_bytes()))]
+#[error("strconv.{function}: parsing {}: {reason}", quote(.text.as_bytes()))]
+// RENAME NumberError=StrconvError
 pub struct NumberError {
     function: &'static str,
     text: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl NumberError {
-    fn new(function: &'static str, text: &str, kind: &Kind) -> NumberError {
-        let why = match kind {
-            Kind::PosOverflow | Kind::NegOverflow => "value out of range",
+    fn new(function: &'static str, text: &str, kind: &IntErrorKind) -> NumberError {
+        let reason = match kind {
+            IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        NumberError { function, text: text.to_owned(), why }
+        NumberError { function, text: text.to_owned(), reason }
     }
 
-    fn from_flag(function: &'static str, text: &str, error: number::NumberError) -> NumberError {
+    fn from_flag_error(
+        function: &'static str,
+        text: &str,
+        error: number::NumberError,
+    ) -> NumberError {
         let kind = match error {
-            number::NumberError::Syntax => Kind::InvalidDigit,
-            number::NumberError::Range => Kind::PosOverflow,
+            number::NumberError::Syntax => IntErrorKind::InvalidDigit,
+            number::NumberError::Range => IntErrorKind::PosOverflow,
         };
         NumberError::new(function, text, &kind)
     }
 }
 
 /// Parses an integer like Go's `strconv.ParseInt`.
+///
+/// # Errors
+/// Fails if `text` is not an integer in base `radix`, or does not fit in an `i64`.
 pub fn parse_int(text: &str, radix: u32) -> Result<i64, NumberError> {
-    i64::from_str_radix(text, radix).map_err(|e| NumberError::new("ParseInt", text, e.kind()))
+    i64::from_str_radix(text, radix)
+        .map_err(|error| NumberError::new("ParseInt", text, error.kind()))
 }
 
 /// Parses an unsigned integer like Go's `strconv.ParseUint`.
+///
+/// # Errors
+/// Fails if `text` has a sign, is not an integer in base `radix`, or does not fit in a `u64`.
 pub fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
+    // Rust accepts a leading plus sign, but Go does not.
     if text.starts_with('+') {
-        return Err(NumberError::new("ParseUint", text, &Kind::InvalidDigit));
+        return Err(NumberError::new("ParseUint", text, &IntErrorKind::InvalidDigit));
     }
-    u64::from_str_radix(text, radix).map_err(|e| NumberError::new("ParseUint", text, e.kind()))
+    u64::from_str_radix(text, radix)
+        .map_err(|error| NumberError::new("ParseUint", text, error.kind()))
 }
 
 /// Parses the value of an integer flag, which may have one of Go's base prefixes.
+///
+/// # Errors
+/// Fails if `text` is not an integer, or does not fit in an `i64`.
 pub fn parse_flag_int(text: &str) -> Result<i64, NumberError> {
-    number::parse_int(text).map_err(|error| NumberError::from_flag("ParseInt", text, error))
+    number::parse_int(text).map_err(|error| NumberError::from_flag_error("ParseInt", text, error))
 }
 
 /// Parses the value of an unsigned flag, which may have one of Go's base prefixes.
+///
+/// # Errors
+/// Fails if `text` is not an unsigned integer, or does not fit in a `u64`.
 pub fn parse_flag_uint(text: &str) -> Result<u64, NumberError> {
-    number::parse_uint(text).map_err(|error| NumberError::from_flag("ParseUint", text, error))
+    number::parse_uint(text).map_err(|error| NumberError::from_flag_error("ParseUint", text, error))
 }
 
 #[cfg(test)]
@@ -61,16 +81,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_gos() {
+    fn parse_flag_int_follows_go_literal_syntax() {
         for (text, number) in [("0x10", 16), ("-0x10", -16), ("010", 8), ("1_000", 1000), ("0", 0)]
         {
             assert_eq!(parse_flag_int(text), Ok(number));
         }
         assert!(["08", "_1", "1_", "0x-1"].iter().all(|text| parse_flag_int(text).is_err()));
+        assert!(parse_flag_int("x").is_err());
+    }
+
+    #[test]
+    fn parse_flag_uint_rejects_values_outside_u64_range() {
         assert_eq!(parse_flag_uint("18446744073709551615"), Ok(u64::MAX));
         let error = parse_flag_uint("18446744073709551616").expect_err("too large");
-        let want = "strconv.ParseUint: parsing \"18446744073709551616\": value out of range";
-        assert_eq!(error.to_string(), want);
-        assert!(parse_flag_uint("-1").is_err() && parse_flag_int("x").is_err());
+        let expected_message =
+            "strconv.ParseUint: parsing \"18446744073709551616\": value out of range";
+        assert_eq!(error.to_string(), expected_message);
+        assert!(parse_flag_uint("-1").is_err());
     }
 }

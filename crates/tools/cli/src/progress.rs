@@ -1,30 +1,38 @@
-//! Progress lines on standard error. Nothing is printed unless that is a terminal.
+//! Progress bars and spinners. They are drawn on standard error, and only if it is a terminal.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 
-/// Returns a bar for work on `total` bytes. Dropping it clears the line.
-pub fn bytes(what: &'static str, total: u64, to: ProgressDrawTarget) -> ProgressBar {
+/// Creates a progress bar that counts bytes. Dropping it clears the line.
+// RENAME bytes=new_bytes_bar
+pub fn bytes(
+    message: &'static str,
+    total_bytes: u64,
+    draw_target: ProgressDrawTarget,
+) -> ProgressBar {
     let template = "{msg} {wide_bar} {decimal_bytes:>9} of {decimal_total_bytes} ({percent}%)";
-    with_style(ProgressBar::with_draw_target(Some(total), to), template).with_message(what)
+    apply_template(ProgressBar::with_draw_target(Some(total_bytes), draw_target), template)
+        .with_message(message)
 }
 
-/// Returns a bar whose position is a percentage. Dropping it clears the line.
+/// Creates a progress bar whose position is a percentage. Dropping it clears the line.
+// RENAME percent=new_percent_bar
 pub fn percent() -> ProgressBar {
-    with_style(ProgressBar::new(100), "{wide_bar} {percent:>3}%")
+    apply_template(ProgressBar::new(100), "{wide_bar} {percent:>3}%")
 }
 
-/// Returns a line for a wait of unknown length. Dropping it clears the line.
-pub fn wait(what: impl Into<Cow<'static, str>>) -> ProgressBar {
-    let line = with_style(ProgressBar::new_spinner(), "{spinner} {msg} ({elapsed})");
-    let line = line.with_message(what);
-    line.enable_steady_tick(Duration::from_millis(200));
-    line
+/// Starts a spinner for an operation of unknown duration. Dropping it clears the line.
+// RENAME wait=start_spinner
+pub fn wait(message: impl Into<Cow<'static, str>>) -> ProgressBar {
+    let spinner = apply_template(ProgressBar::new_spinner(), "{spinner} {msg} ({elapsed})")
+        .with_message(message);
+    spinner.enable_steady_tick(Duration::from_millis(200));
+    spinner
 }
 
-fn with_style(bar: ProgressBar, template: &'static str) -> ProgressBar {
+fn apply_template(bar: ProgressBar, template: &'static str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid");
     bar.with_style(style).with_finish(ProgressFinish::AndClear)
 }

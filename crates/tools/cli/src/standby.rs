@@ -1,23 +1,31 @@
-//! The socket by which `etcdctl archive promote` reaches a standby.
+//! The Unix socket protocol between `etcdctl archive promote` and a standby.
 //!
-//! The tool sends one byte. The standby responds with a text, and closes the connection. Only a
-//! user who may enter the data directory can connect.
+//! The client sends a one-byte request. The standby responds with a text message and closes the
+//! connection. Only users with access to the data directory can connect.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
-/// Directory in the data directory with the files of `--archive-follow` and `--archive-restore`.
+/// The subdirectory of the data directory used by `--archive-follow` and `--archive-restore`.
+// RENAME DIRECTORY=STANDBY_DIR_NAME
 pub const DIRECTORY: &str = "mainstay-archive";
-/// Name of the socket in that directory.
+/// The file name of the socket in [`DIRECTORY`].
+// RENAME SOCKET=SOCKET_FILE_NAME
 pub const SOCKET: &str = "socket";
-/// Asks for a promotion.
+/// The request byte that promotes the standby.
+// RENAME PROMOTE=PROMOTE_REQUEST
 pub const PROMOTE: u8 = b'p';
-/// Asks for a promotion without its checks.
+/// The request byte that promotes the standby without the safety checks.
+// RENAME FORCE=FORCE_PROMOTE_REQUEST
 pub const FORCE: u8 = b'f';
-/// Start of the response after a promotion. Any other response is an error.
+/// The prefix of the response to a successful promotion. Any other response is an error message.
+// RENAME DONE=SUCCESS_PREFIX
 pub const DONE: &str = "done: ";
 
-/// Returns a path of the socket in an open directory. The full one may exceed the limit of 107 bytes.
+/// Returns a short path to the socket, which is valid while `directory` stays open.
+///
+/// The regular path could exceed the 107-byte limit on Unix socket addresses.
+// RENAME socket_in=short_socket_path
 pub fn socket_in(directory: &File) -> String {
     format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd())
 }

@@ -1,4 +1,4 @@
-//! Command lines that etcd's tools accept or refuse.
+//! Tests that command lines are accepted and rejected as they are by upstream's tools.
 
 use std::os::unix::ffi::OsStrExt as _;
 
@@ -6,74 +6,100 @@ use clap::CommandFactory as _;
 
 use super::*;
 use crate::etcd::Etcd;
-use crate::etcdctl::{self, Command as Ctl, Etcdctl};
-use crate::etcdutl::{Command as Utl, Etcdutl};
+use crate::etcdctl::{self, Etcdctl};
+use crate::etcdutl::{self, Etcdutl};
 
-fn words(line: &str) -> Vec<OsString> {
-    line.split_whitespace().map(OsString::from).collect()
+fn split_args(command_line: &str) -> Vec<OsString> {
+    command_line.split_whitespace().map(OsString::from).collect()
 }
 
-fn ctl(line: &str) -> Etcdctl {
-    parse(&words(line)).expect(line)
+fn parse_etcdctl(command_line: &str) -> Etcdctl {
+    parse(&split_args(command_line)).expect(command_line)
 }
 
-fn get(line: &str) -> etcdctl::Get {
-    match ctl(line).command {
-        Ctl::Get(get) => get,
-        other => panic!("{line}: {other:?}"),
+fn parse_get(command_line: &str) -> etcdctl::Get {
+    match parse_etcdctl(command_line).command {
+        etcdctl::Command::Get(args) => args,
+        other => panic!("{command_line}: {other:?}"),
     }
 }
 
-/// Returns the full name of the command that a line runs.
-fn selected<P: Program>(line: &str) -> String {
-    let Ok((_, matches)) = parse_with_matches::<P>(&words(line)) else { return "none".to_owned() };
-    let path = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+/// Returns the full name of the command that `command_line` selects, or "none" if parsing fails.
+fn resolve_command<P: Program>(command_line: &str) -> String {
+    let Ok((_, matches)) = parse_with_matches::<P>(&split_args(command_line)) else {
+        return "none".to_owned();
+    };
+    let path =
+        std::iter::successors(matches.subcommand(), |(_, sub_matches)| sub_matches.subcommand());
     path.map(|(name, _)| name).collect::<Vec<_>>().join(" ")
 }
 
-fn refused<P: Program + std::fmt::Debug>(line: &str) -> UsageError {
-    match parse::<P>(&words(line)) {
+fn expect_usage_error<P: Program + std::fmt::Debug>(command_line: &str) -> UsageError {
+    match parse::<P>(&split_args(command_line)) {
         Err(NoCommand::Usage(error)) => error,
-        other => panic!("{line}: {other:?}"),
+        other => panic!("{command_line}: {other:?}"),
     }
 }
 
 #[test]
-fn the_definitions_are_consistent() {
-    for program in [Etcd::command(), Etcdctl::command(), Etcdutl::command()] {
-        with_syntax(program.clone()).debug_assert();
-        for_readers(program).debug_assert();
+fn command_definitions_pass_clap_debug_asserts() {
+    for root_command in [Etcd::command(), Etcdctl::command(), Etcdutl::command()] {
+        apply_pflag_syntax(root_command.clone()).debug_assert();
+        for_readers(root_command).debug_assert();
     }
 }
 
 #[test]
-fn flags_and_arguments_mix() {
-    let read = get("--rev=3 get --prefix a -w json --limit 0x10 b c");
-    assert_eq!((read.rev, read.limit, read.range.prefix), (3, 16, true));
-    assert_eq!(read.range.args, ["a", "b", "c"]);
-    assert_eq!(get("--limit 5 get a --limit -1").limit, -1);
-    assert!(!get("get a --prefix --prefix=false").range.prefix);
-    assert_eq!(get("get --prefix false").range.args, ["false"]);
-    for line in ["-wjson get a", "get a -w=json", "-w table get a --write-out json"] {
-        assert_eq!(ctl(line).global.write_out, "json", "{line}");
+fn flags_and_positional_args_can_be_interleaved() {
+    let get_args = parse_get("--rev=3 get --prefix a -w json --limit 0x10 b c");
+    assert_eq!((get_args.rev, get_args.limit, get_args.range.prefix), (3, 16, true));
+    assert_eq!(get_args.range.args, ["a", "b", "c"]);
+    assert_eq!(resolve_command::<Etcdctl>("member -w json list surplus"), "member list");
+}
+
+#[test]
+fn repeated_flag_uses_last_value() {
+    assert_eq!(parse_get("--limit 5 get a --limit -1").limit, -1);
+    assert!(!parse_get("get a --prefix --prefix=false").range.prefix);
+}
+
+#[test]
+fn bool_flag_accepts_value_only_after_equals_sign() {
+    assert_eq!(parse_get("get --prefix false").range.args, ["false"]);
+    assert!(parse_etcdctl("get a").global.insecure_transport);
+    assert!(!parse_etcdctl("--insecure-transport=F get a").global.insecure_transport);
+}
+
+#[test]
+fn flag_value_can_be_attached_or_separate() {
+    for command_line in ["-wjson get a", "get a -w=json", "-w table get a --write-out json"] {
+        assert_eq!(parse_etcdctl(command_line).global.write_out, "json", "{command_line}");
     }
-    assert_eq!(ctl("--password --get get a").global.password, "--get");
-    assert_eq!(ctl("--user get get a").global.user, "get");
-    assert!(ctl("get a").global.insecure_transport);
-    assert!(!ctl("--insecure-transport=F get a").global.insecure_transport);
-    assert_eq!(ctl("get a --cert=").global.cert, Some(PathBuf::new()));
-    assert_eq!(selected::<Etcdctl>("member -w json list surplus"), "member list");
 }
 
 #[test]
-fn repeated_lists_are_joined() {
-    assert_eq!(ctl("get a").global.endpoints, ["127.0.0.1:2379"]);
-    assert_eq!(ctl("--endpoints a,b get k --endpoints=c").global.endpoints, ["a", "b", "c"]);
+fn flag_value_can_look_like_flag_or_subcommand() {
+    assert_eq!(parse_etcdctl("--password --get get a").global.password, "--get");
+    assert_eq!(parse_etcdctl("--user get get a").global.user, "get");
 }
 
 #[test]
-fn abbreviations_mean_what_they_mean_in_etcd() {
-    for (line, meant) in [
+fn path_flag_accepts_empty_value() {
+    assert_eq!(parse_etcdctl("get a --cert=").global.cert, Some(PathBuf::new()));
+}
+
+#[test]
+fn repeated_endpoints_flags_are_concatenated() {
+    assert_eq!(parse_etcdctl("get a").global.endpoints, ["127.0.0.1:2379"]);
+    assert_eq!(
+        parse_etcdctl("--endpoints a,b get k --endpoints=c").global.endpoints,
+        ["a", "b", "c"]
+    );
+}
+
+#[test]
+fn abbreviated_commands_resolve_like_upstream() {
+    for (command_line, expected_command) in [
         ("endp st", "endpoint status"),
         ("u l", "user list"),
         ("ev", "events"),
@@ -86,37 +112,40 @@ fn abbreviations_mean_what_they_mean_in_etcd() {
         ("endpoint h", "none"),
         ("m list", "none"),
     ] {
-        assert_eq!(selected::<Etcdctl>(line), meant, "{line}");
+        assert_eq!(resolve_command::<Etcdctl>(command_line), expected_command, "{command_line}");
     }
-    for (line, meant) in
+
+    for (command_line, expected_command) in
         [("v", "version"), ("d --data-dir x", "defrag"), ("s r f", "snapshot restore")]
     {
-        assert_eq!(selected::<Etcdutl>(line), meant, "{line}");
+        assert_eq!(resolve_command::<Etcdutl>(command_line), expected_command, "{command_line}");
     }
 }
 
 #[test]
-fn words_after_the_dashes_of_a_watch_are_a_command() {
-    for (line, command) in
+fn watch_parses_args_after_double_dash_as_exec_command() {
+    for (command_line, command) in
         [("watch a -- ls -l", &["ls", "-l"][..]), ("watch a --", &[""]), ("watch", &[])]
     {
-        let Ctl::Watch(watch) = ctl(line).command else { panic!("{line}") };
-        assert_eq!(watch.command, command, "{line}");
+        let etcdctl::Command::Watch(watch) = parse_etcdctl(command_line).command else {
+            panic!("{command_line}")
+        };
+        assert_eq!(watch.command, command, "{command_line}");
     }
 }
 
-/// Scripts write `get -- "$key"`, so that no key is taken for a flag.
+/// Scripts use `get -- "$key"` so that a key is never mistaken for a flag.
 #[test]
-fn words_after_the_dashes_are_no_flags() {
-    let read = get("get --prefix -- -k --limit=5");
-    assert_eq!((read.range.args, read.limit), (words("-k --limit=5"), 0));
-    assert_eq!(get("get k --").range.args, ["k"]);
-    assert_eq!(get("get -").range.args, ["-"]);
+fn args_after_double_dash_are_not_parsed_as_flags() {
+    let get_args = parse_get("get --prefix -- -k --limit=5");
+    assert_eq!((get_args.range.args, get_args.limit), (split_args("-k --limit=5"), 0));
+    assert_eq!(parse_get("get k --").range.args, ["k"]);
+    assert_eq!(parse_get("get -").range.args, ["-"]);
 }
 
 #[test]
-fn help_is_printed_for_groups_and_on_request() {
-    for (line, has) in [
+fn parse_returns_help_for_command_groups_and_help_requests() {
+    for (command_line, expected_text) in [
         ("", "make-mirror"),
         ("--help", "make-mirror"),
         ("member", "promote"),
@@ -124,42 +153,58 @@ fn help_is_printed_for_groups_and_on_request() {
         ("help mem add", "--learner "),
         ("-h get", "--keys-only "),
     ] {
-        let Err(NoCommand::Help(help)) = parse::<Etcdctl>(&words(line)) else { panic!("{line}") };
-        assert!(help.contains(has), "{line}: {help}");
+        let Err(NoCommand::Help(help)) = parse::<Etcdctl>(&split_args(command_line)) else {
+            panic!("{command_line}")
+        };
+        assert!(help.contains(expected_text), "{command_line}: {help}");
     }
-    assert!(matches!(parse::<Etcdutl>(&words("defrag -h")), Err(NoCommand::Help(_))));
+
+    assert!(matches!(parse::<Etcdutl>(&split_args("defrag -h")), Err(NoCommand::Help(_))));
 }
 
 #[test]
-fn mistakes_name_what_was_meant() {
-    for (line, message, meant) in [
+fn misspelled_flag_or_command_suggests_correction() {
+    for (command_line, message, suggestion) in [
         ("--endpoint a:1 get k", "unknown flag: --endpoint", "--endpoints"),
         ("get k --prefx", "unknown flag: --prefx", "--prefix"),
         ("--endpoit get k", "unknown flag: --endpoit", "--endpoints"),
         ("membr list", "unknown command \"membr\" for \"etcdctl\"", "member"),
     ] {
-        let error = refused::<Etcdctl>(line);
+        let error = expect_usage_error::<Etcdctl>(command_line);
         assert_eq!(error.message, message);
-        assert!(error.usage.contains(&format!("Did you mean this?\n\t{meant}\n")), "{error:?}");
+        assert!(
+            error.usage.contains(&format!("Did you mean this?\n\t{suggestion}\n")),
+            "{error:?}"
+        );
     }
-    assert!(!refused::<Etcdctl>("get k --qqq").usage.contains("Did you mean"));
+
+    assert!(!expect_usage_error::<Etcdctl>("get k --qqq").usage.contains("Did you mean"));
 }
 
-/// Keys and paths are bytes; the rest is text.
+/// Keys and paths may be arbitrary bytes. All other values must be UTF-8.
 #[test]
-fn bytes_that_are_no_text_are_accepted_as_keys_and_paths() {
-    let odd = OsStr::from_bytes(b"k\xe9");
-    let line = |start: &str| [words(start), vec![odd.to_owned(), odd.to_owned()]].concat();
-    let Ok(Etcdutl { command: Utl::Recover(recover), .. }) = parse(&line("recover --to")) else {
-        panic!("refused")
+fn non_utf8_args_are_accepted_only_as_keys_and_paths() {
+    let non_utf8_arg = OsStr::from_bytes(b"k\xe9");
+    let build_args = |prefix: &str| {
+        [split_args(prefix), vec![non_utf8_arg.to_owned(), non_utf8_arg.to_owned()]].concat()
     };
-    assert_eq!((recover.to.as_os_str(), &recover.args[..]), (odd, &[odd.to_owned()][..]));
-    assert!(matches!(parse::<Etcdctl>(&line("get -w")), Err(NoCommand::Usage(_))));
+
+    let Ok(Etcdutl { command: etcdutl::Command::Recover(recover), .. }) =
+        parse(&build_args("recover --to"))
+    else {
+        panic!("non-UTF-8 paths were rejected")
+    };
+    assert_eq!(
+        (recover.to.as_os_str(), &recover.args[..]),
+        (non_utf8_arg, &[non_utf8_arg.to_owned()][..])
+    );
+
+    assert!(matches!(parse::<Etcdctl>(&build_args("get -w")), Err(NoCommand::Usage(_))));
 }
 
 #[test]
-fn errors_have_the_words_of_cobra() {
-    for (line, message) in [
+fn usage_error_messages_match_cobra() {
+    for (command_line, message) in [
         ("get a --limit", "flag needs an argument: --limit"),
         ("get a -x", "unknown shorthand flag: 'x' in -x"),
         (
@@ -171,33 +216,39 @@ fn errors_have_the_words_of_cobra() {
             r#"invalid argument "y" for "--hex" flag: strconv.ParseBool: parsing "y": invalid syntax"#,
         ),
     ] {
-        assert_eq!(refused::<Etcdctl>(line).message, message);
+        assert_eq!(expect_usage_error::<Etcdctl>(command_line).message, message);
     }
-    let missing = refused::<Etcdutl>("migrate").message;
-    assert_eq!(missing, r#"required flag(s) "data-dir", "target-version" not set"#);
+
+    let missing_flags_message = expect_usage_error::<Etcdutl>("migrate").message;
+    assert_eq!(missing_flags_message, r#"required flag(s) "data-dir", "target-version" not set"#);
 }
 
-/// clap gives the value of an argument to the global flag of the same id, whatever its type.
+/// If an argument shares its ID with a global flag, clap copies its value to that flag, even if
+/// their types differ.
 #[test]
-fn no_argument_has_the_id_of_a_global_flag() {
-    fn check(command: &clap::Command, globals: &[&clap::Id]) {
-        for below in command.get_subcommands() {
-            for id in below.get_arguments().map(clap::Arg::get_id) {
-                assert!(!globals.contains(&id), "`{id}` of `{}`", below.get_name());
+fn subcommand_arg_ids_do_not_collide_with_global_flags() {
+    fn assert_no_global_ids(command: &clap::Command, global_ids: &[&clap::Id]) {
+        for subcommand in command.get_subcommands() {
+            for id in subcommand.get_arguments().map(clap::Arg::get_id) {
+                assert!(!global_ids.contains(&id), "`{id}` of `{}`", subcommand.get_name());
             }
-            check(below, globals);
+            assert_no_global_ids(subcommand, global_ids);
         }
     }
-    for program in [Etcdctl::command(), Etcdutl::command()] {
-        let globals = program.get_arguments().filter(|flag| flag.is_global_set());
-        check(&program, &globals.map(clap::Arg::get_id).collect::<Vec<_>>());
+
+    for root_command in [Etcdctl::command(), Etcdutl::command()] {
+        let global_flags = root_command.get_arguments().filter(|flag| flag.is_global_set());
+        assert_no_global_ids(
+            &root_command,
+            &global_flags.map(clap::Arg::get_id).collect::<Vec<_>>(),
+        );
     }
 }
 
 #[test]
-fn a_switch_before_its_command_takes_no_value() {
-    for line in ["--keys-only --prefix get /a", "--keys-only --prefix -w json get /a"] {
-        assert!(get(line).keys_only, "{line}");
+fn bool_flag_before_subcommand_does_not_consume_next_arg() {
+    for command_line in ["--keys-only --prefix get /a", "--keys-only --prefix -w json get /a"] {
+        assert!(parse_get(command_line).keys_only, "{command_line}");
     }
-    assert_eq!(selected::<Etcdctl>("--prefix /a make-mirror b:2379"), "make-mirror");
+    assert_eq!(resolve_command::<Etcdctl>("--prefix /a make-mirror b:2379"), "make-mirror");
 }

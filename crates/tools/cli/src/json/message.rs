@@ -1,4 +1,4 @@
-//! JSON of protobuf messages, as `encoding/json` writes Go's generated structs.
+//! Converts protobuf messages to the JSON that Go's `encoding/json` produces for them.
 
 use mainstay_proto::descriptors;
 use mainstay_proto::prost::Name;
@@ -6,32 +6,39 @@ use mainstay_proto::reflect::{DynamicMessage, Value};
 
 use super::{Json, Object};
 
-/// Fields that `--hex` shows in hexadecimal, in responses about members.
-const IDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
+/// The fields of membership responses that `--hex` prints in hexadecimal.
+const HEX_ID_FIELDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
 
-/// Returns the fields of a message that are not zero, with the names of the `.proto` file.
-pub fn message_fields<M: Name>(message: &M, hex: bool) -> Object {
-    let mut dynamic = DynamicMessage::new(descriptors::of::<M>());
-    dynamic.transcode_from(message).expect("the message has this type, and was decoded before");
-    fields(&dynamic, hex)
+/// Converts the non-zero fields of a message to JSON, using their names from the `.proto` file.
+///
+/// If `use_hex_ids` is set, cluster and member IDs become hexadecimal strings.
+pub fn message_fields<M: Name>(message: &M, use_hex_ids: bool) -> Object {
+    let mut dynamic_message = DynamicMessage::new(descriptors::of::<M>());
+    dynamic_message.transcode_from(message).expect("a message should match its own descriptor");
+    fields_to_json(&dynamic_message, use_hex_ids)
 }
 
-fn fields(message: &DynamicMessage, hex: bool) -> Object {
-    message.fields().fold(Object::default(), |object, (field, content)| {
-        let json = match content {
-            Value::U64(id) if hex && IDS.contains(&field.name()) => Json::Text(format!("{id:x}")),
-            _ => value(content, hex),
+fn fields_to_json(message: &DynamicMessage, use_hex_ids: bool) -> Object {
+    let mut object = Object::default();
+    for (field, value) in message.fields() {
+        let json = match value {
+            Value::U64(id) if use_hex_ids && HEX_ID_FIELDS.contains(&field.name()) => {
+                Json::Text(format!("{id:x}"))
+            }
+            _ => value_to_json(value, use_hex_ids),
         };
-        match field.containing_oneof() {
-            // Only `ResponseOp` has one. In Go it is a field that holds a struct.
+
+        object = match field.containing_oneof() {
+            // Only `ResponseOp` has a oneof. Go represents it as a field with a wrapper struct.
             Some(_) => object.with("Response", Object::default().with(field.name(), json).end()),
             None => object.with(field.name(), json),
-        }
-    })
+        };
+    }
+    object
 }
 
-fn value(content: &Value, hex: bool) -> Json {
-    match content {
+fn value_to_json(value: &Value, use_hex_ids: bool) -> Json {
+    match value {
         Value::Bool(value) => Json::Bool(*value),
         Value::I32(number) | Value::EnumNumber(number) => Json::Number((*number).into()),
         Value::I64(number) => Json::Number((*number).into()),
@@ -39,9 +46,11 @@ fn value(content: &Value, hex: bool) -> Json {
         Value::U64(number) => Json::Number((*number).into()),
         Value::String(text) => Json::Text(text.clone()),
         Value::Bytes(bytes) => Json::bytes(bytes),
-        Value::Message(inner) => fields(inner, hex).end(),
-        Value::List(items) => Json::List(items.iter().map(|item| value(item, hex)).collect()),
-        // No message of etcd has these types.
+        Value::Message(message) => fields_to_json(message, use_hex_ids).end(),
+        Value::List(items) => {
+            Json::List(items.iter().map(|item| value_to_json(item, use_hex_ids)).collect())
+        }
+        // etcd's messages do not use these types.
         Value::F32(_) | Value::F64(_) | Value::Map(_) => Json::Null,
     }
 }
