@@ -1,4 +1,4 @@
-//! Commands `auth`, `user` and `role`.
+//! The `auth`, `user` and `role` commands.
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -6,6 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use mainstay_cli::args::NoArguments;
+use mainstay_cli::etcdctl::{
+    Extent, Name, RoleGrant, RoleRevoke, UserAdd, UserAndRole, UserGet, UserPasswd,
+};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -16,81 +19,88 @@ use crate::error::{Failure, text};
 use crate::output::print_line;
 use crate::password;
 use crate::session::Session;
-use mainstay_cli::etcdctl::{
-    Extent, Name, RoleGrant, RoleRevoke, UserAdd, UserAndRole, UserGet, UserPasswd,
-};
 
-/// Returns the arguments if there are `N` of them, else etcdctl's error.
-fn exactly<'a, const N: usize>(
+/// Returns the arguments as strings, or fails with `usage_message` unless there are exactly `N`.
+fn require_args<'a, const N: usize>(
     args: &'a [OsString],
-    wanted: &str,
+    usage_message: &str,
 ) -> Result<[&'a str; N], Failure> {
-    let args: &[OsString; N] = args.try_into().map_err(|_| Failure::bad_args(wanted))?;
-    let mut texts = [""; N];
-    for (place, arg) in texts.iter_mut().zip(args) {
-        *place = text(arg)?;
+    let args: &[OsString; N] = args.try_into().map_err(|_| Failure::bad_args(usage_message))?;
+    let mut utf8_args = [""; N];
+    for (slot, arg) in utf8_args.iter_mut().zip(args) {
+        *slot = text(arg)?;
     }
-    Ok(texts)
+    Ok(utf8_args)
 }
 
-/// Waits for a reply without a timeout, as etcdctl does for these commands.
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
+/// Awaits a call without applying `--command-timeout`, as upstream does for users and roles.
+async fn call_without_timeout<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Failure> {
     Ok(call.await.map_err(Failure::from)?.into_inner())
 }
 
+/// The name of both the root user and the root role.
 const ROOT: &str = "root";
 
-pub(crate) async fn enable(session: &Session, line: &NoArguments) -> Result<(), Failure> {
-    exactly::<0>(&line.args, "auth enable command does not accept any arguments")?;
+/// Enables authentication, first creating and granting the root role if the root user lacks it.
+pub(crate) async fn run_auth_enable(session: &Session, args: &NoArguments) -> Result<(), Failure> {
+    require_args::<0>(&args.args, "auth enable command does not accept any arguments")?;
     let client = session.client().await?;
-    let mut auth = client.auth();
-    let enabling = async {
+    let mut auth_client = client.auth();
+
+    let enable_future = async {
         loop {
-            match auth.auth_enable(pb::AuthEnableRequest {}).await {
+            match auth_client.auth_enable(pb::AuthEnableRequest {}).await {
                 Ok(_) => return Ok(()),
                 Err(status)
                     if status.message() == mainstay_grpc::errors::ROOT_ROLE_NOT_EXIST.text =>
                 {
-                    auth.role_add(pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
+                    auth_client.role_add(pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
                     let user = ROOT.into();
                     let role = ROOT.into();
-                    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
+                    auth_client
+                        .user_grant_role(pb::AuthUserGrantRoleRequest { user, role })
+                        .await?;
                 }
                 Err(status) => return Err(status),
             }
         }
     };
-    session.with_command_timeout(enabling).await?;
+
+    session.with_command_timeout(enable_future).await?;
     print_line("Authentication Enabled");
     Ok(())
 }
 
-pub(crate) async fn disable(session: &Session, line: &NoArguments) -> Result<(), Failure> {
-    exactly::<0>(&line.args, "auth disable command does not accept any arguments")?;
+pub(crate) async fn run_auth_disable(session: &Session, args: &NoArguments) -> Result<(), Failure> {
+    require_args::<0>(&args.args, "auth disable command does not accept any arguments")?;
     let client = session.client().await?;
     session.with_command_timeout(client.auth().auth_disable(pb::AuthDisableRequest {})).await?;
     print_line("Authentication Disabled");
     Ok(())
 }
 
-pub(crate) async fn status(session: &Session, line: &NoArguments) -> Result<(), Failure> {
-    exactly::<0>(&line.args, "auth status command does not accept any arguments")?;
+pub(crate) async fn run_auth_status(session: &Session, args: &NoArguments) -> Result<(), Failure> {
+    require_args::<0>(&args.args, "auth status command does not accept any arguments")?;
     let client = session.client().await?;
-    let reply =
+    let response =
         session.with_command_timeout(client.auth().auth_status(pb::AuthStatusRequest {})).await?;
-    session.printer.auth_status(&reply.into_inner())
+    session.printer.print_auth_status(&response.into_inner())
 }
 
-pub(crate) async fn user_add(session: &Session, line: &UserAdd) -> Result<(), Failure> {
-    let [given] = exactly(&line.args, "user add command requires user name as its argument")?;
-    let no_password = line.no_password;
-    let (name, password) = match given.split_once(':') {
-        _ if no_password => (given, String::new()),
-        _ if !line.new_user_password.is_empty() => (given, line.new_user_password.to_owned()),
+pub(crate) async fn run_user_add(session: &Session, args: &UserAdd) -> Result<(), Failure> {
+    let [user_arg] =
+        require_args(&args.args, "user add command requires user name as its argument")?;
+    let no_password = args.no_password;
+    let (name, password) = match user_arg.split_once(':') {
+        _ if no_password => (user_arg, String::new()),
+        _ if !args.new_user_password.is_empty() => (user_arg, args.new_user_password.to_owned()),
         Some(("", _)) => return Err(Failure::bad_args("empty user name is not allowed")),
         Some((name, password)) => (name, password.to_owned()),
-        None => (given, new_password(line.interactive, given)?),
+        None => (user_arg, obtain_new_password(args.interactive, user_arg)?),
     };
+
     let client = session.client().await?;
     let request = pb::AuthUserAddRequest {
         name: name.to_owned(),
@@ -98,193 +108,247 @@ pub(crate) async fn user_add(session: &Session, line: &UserAdd) -> Result<(), Fa
         options: Some(UserAddOptions { no_password }),
         hashed_password: String::new(),
     };
-    let reply = answer(client.auth().user_add(request)).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), &format!("User {name} created"))
+    let response = call_without_timeout(client.auth().user_add(request)).await?;
+    session.printer.print_auth_change(
+        &response,
+        response.header.as_ref(),
+        &format!("User {name} created"),
+    )
 }
 
-fn new_password(is_interactive: bool, name: &str) -> Result<String, Failure> {
+fn obtain_new_password(is_interactive: bool, name: &str) -> Result<String, Failure> {
     if is_interactive { password::read_new_password(name) } else { Ok(password::first_word()) }
 }
 
-pub(crate) async fn user_delete(session: &Session, line: &Name) -> Result<(), Failure> {
-    let [name] = exactly(&line.args, "user delete command requires user name as its argument")?;
+pub(crate) async fn run_user_delete(session: &Session, args: &Name) -> Result<(), Failure> {
+    let [name] =
+        require_args(&args.args, "user delete command requires user name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
-    let reply = answer(client.auth().user_delete(request)).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), &format!("User {name} deleted"))
+    let response = call_without_timeout(client.auth().user_delete(request)).await?;
+    session.printer.print_auth_change(
+        &response,
+        response.header.as_ref(),
+        &format!("User {name} deleted"),
+    )
 }
 
-pub(crate) async fn user_get(session: &Session, line: &UserGet) -> Result<(), Failure> {
-    let [name] = exactly(&line.user.args, "user get command requires user name as its argument")?;
+pub(crate) async fn run_user_get(session: &Session, args: &UserGet) -> Result<(), Failure> {
+    let [name] =
+        require_args(&args.user.args, "user get command requires user name as its argument")?;
     let client = session.client().await?;
-    let mut auth = client.auth();
-    let reply = answer(auth.user_get(pb::AuthUserGetRequest { name: name.to_owned() })).await?;
-    if !line.detail {
-        return session.printer.user(name, &reply);
+    let mut auth_client = client.auth();
+    let response = call_without_timeout(
+        auth_client.user_get(pb::AuthUserGetRequest { name: name.to_owned() }),
+    )
+    .await?;
+
+    if !args.detail {
+        return session.printer.print_user(name, &response);
     }
+
     print_line(&format!("User: {name}"));
-    for role in reply.roles {
+    for role in response.roles {
         print_line("");
         let request = pb::AuthRoleGetRequest { role: role.to_owned() };
-        session.printer.role(&role, &answer(auth.role_get(request)).await?)?;
+        let role_response = call_without_timeout(auth_client.role_get(request)).await?;
+        session.printer.print_role(&role, &role_response)?;
     }
     Ok(())
 }
 
-pub(crate) async fn user_list(session: &Session, line: &NoArguments) -> Result<(), Failure> {
-    exactly::<0>(&line.args, "user list command requires no arguments")?;
+pub(crate) async fn run_user_list(session: &Session, args: &NoArguments) -> Result<(), Failure> {
+    require_args::<0>(&args.args, "user list command requires no arguments")?;
     let client = session.client().await?;
-    session.printer.users(&answer(client.auth().user_list(pb::AuthUserListRequest {})).await?)
+    let response =
+        call_without_timeout(client.auth().user_list(pb::AuthUserListRequest {})).await?;
+    session.printer.print_users(&response)
 }
 
-pub(crate) async fn user_passwd(session: &Session, line: &UserPasswd) -> Result<(), Failure> {
+pub(crate) async fn run_user_passwd(session: &Session, args: &UserPasswd) -> Result<(), Failure> {
     let [name] =
-        exactly(&line.user.args, "user passwd command requires user name as its argument")?;
-    let password = new_password(line.interactive, name)?;
+        require_args(&args.user.args, "user passwd command requires user name as its argument")?;
+    let password = obtain_new_password(args.interactive, name)?;
+
     let client = session.client().await?;
     let request = pb::AuthUserChangePasswordRequest {
         name: name.to_owned(),
         password,
         hashed_password: String::new(),
     };
-    let reply = answer(client.auth().user_change_password(request)).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), "Password updated")
+    let response = call_without_timeout(client.auth().user_change_password(request)).await?;
+    session.printer.print_auth_change(&response, response.header.as_ref(), "Password updated")
 }
 
-pub(crate) async fn user_grant_role(session: &Session, line: &UserAndRole) -> Result<(), Failure> {
-    let wanted = "user grant command requires user name and role name as its argument";
-    let [user, role] = exactly(&line.args, wanted)?;
+pub(crate) async fn run_user_grant_role(
+    session: &Session,
+    args: &UserAndRole,
+) -> Result<(), Failure> {
+    let usage_message = "user grant command requires user name and role name as its argument";
+    let [user, role] = require_args(&args.args, usage_message)?;
+
     let client = session.client().await?;
     let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
-    let reply = answer(client.auth().user_grant_role(request)).await?;
-    let done = format!("Role {role} is granted to user {user}");
-    session.printer.auth_done(&reply, reply.header.as_ref(), &done)
+    let response = call_without_timeout(client.auth().user_grant_role(request)).await?;
+
+    let success_message = format!("Role {role} is granted to user {user}");
+    session.printer.print_auth_change(&response, response.header.as_ref(), &success_message)
 }
 
-pub(crate) async fn user_revoke_role(session: &Session, line: &UserAndRole) -> Result<(), Failure> {
-    let wanted = "user revoke-role requires user name and role name as its argument";
-    let [user, role] = exactly(&line.args, wanted)?;
+pub(crate) async fn run_user_revoke_role(
+    session: &Session,
+    args: &UserAndRole,
+) -> Result<(), Failure> {
+    let usage_message = "user revoke-role requires user name and role name as its argument";
+    let [user, role] = require_args(&args.args, usage_message)?;
+
     let client = session.client().await?;
     let request = pb::AuthUserRevokeRoleRequest { name: user.to_owned(), role: role.to_owned() };
-    let reply = answer(client.auth().user_revoke_role(request)).await?;
-    let done = format!("Role {role} is revoked from user {user}");
-    session.printer.auth_done(&reply, reply.header.as_ref(), &done)
+    let response = call_without_timeout(client.auth().user_revoke_role(request)).await?;
+
+    let success_message = format!("Role {role} is revoked from user {user}");
+    session.printer.print_auth_change(&response, response.header.as_ref(), &success_message)
 }
 
-pub(crate) async fn role_add(session: &Session, line: &Name) -> Result<(), Failure> {
-    let [name] = exactly(&line.args, "role add command requires role name as its argument")?;
+pub(crate) async fn run_role_add(session: &Session, args: &Name) -> Result<(), Failure> {
+    let [name] = require_args(&args.args, "role add command requires role name as its argument")?;
     let client = session.client().await?;
-    let reply =
-        answer(client.auth().role_add(pb::AuthRoleAddRequest { name: name.to_owned() })).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), &format!("Role {name} created"))
+    let request = pb::AuthRoleAddRequest { name: name.to_owned() };
+    let response = call_without_timeout(client.auth().role_add(request)).await?;
+    session.printer.print_auth_change(
+        &response,
+        response.header.as_ref(),
+        &format!("Role {name} created"),
+    )
 }
 
-pub(crate) async fn role_delete(session: &Session, line: &Name) -> Result<(), Failure> {
-    let [role] = exactly(&line.args, "role delete command requires role name as its argument")?;
+pub(crate) async fn run_role_delete(session: &Session, args: &Name) -> Result<(), Failure> {
+    let [role] =
+        require_args(&args.args, "role delete command requires role name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthRoleDeleteRequest { role: role.to_owned() };
-    let reply = answer(client.auth().role_delete(request)).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), &format!("Role {role} deleted"))
+    let response = call_without_timeout(client.auth().role_delete(request)).await?;
+    session.printer.print_auth_change(
+        &response,
+        response.header.as_ref(),
+        &format!("Role {role} deleted"),
+    )
 }
 
-pub(crate) async fn role_get(session: &Session, line: &Name) -> Result<(), Failure> {
-    let [role] = exactly(&line.args, "role get command requires role name as its argument")?;
+pub(crate) async fn run_role_get(session: &Session, args: &Name) -> Result<(), Failure> {
+    let [role] = require_args(&args.args, "role get command requires role name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthRoleGetRequest { role: role.to_owned() };
-    session.printer.role(role, &answer(client.auth().role_get(request)).await?)
+    let response = call_without_timeout(client.auth().role_get(request)).await?;
+    session.printer.print_role(role, &response)
 }
 
-pub(crate) async fn role_list(session: &Session, line: &NoArguments) -> Result<(), Failure> {
-    exactly::<0>(&line.args, "role list command requires no arguments")?;
+pub(crate) async fn run_role_list(session: &Session, args: &NoArguments) -> Result<(), Failure> {
+    require_args::<0>(&args.args, "role list command requires no arguments")?;
     let client = session.client().await?;
-    session.printer.roles(&answer(client.auth().role_list(pb::AuthRoleListRequest {})).await?)
+    let response =
+        call_without_timeout(client.auth().role_list(pb::AuthRoleListRequest {})).await?;
+    session.printer.print_roles(&response)
 }
 
-pub(crate) async fn role_grant(session: &Session, line: &RoleGrant) -> Result<(), Failure> {
-    let [role, kind, range @ ..] = line.args.as_slice() else {
-        return Err(role_grant_needs());
+pub(crate) async fn run_role_grant(session: &Session, args: &RoleGrant) -> Result<(), Failure> {
+    let [role, type_name, range_args @ ..] = args.args.as_slice() else {
+        return Err(role_grant_usage_error());
     };
-    if range.is_empty() {
-        return Err(role_grant_needs());
+    if range_args.is_empty() {
+        return Err(role_grant_usage_error());
     }
-    let kind = text(kind)?;
-    let perm_type = match kind.to_uppercase().as_str() {
+
+    let type_name = text(type_name)?;
+    let perm_type = match type_name.to_uppercase().as_str() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
         "READWRITE" => Type::Readwrite,
-        _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
+        _ => return Err(Failure::bad_args(format!("invalid permission type: {type_name}"))),
     };
     let role = text(role)?;
-    let (key, range_end) = permission_range(&line.extent, range)?;
-    let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
+    let (key, range_end) = parse_permission_range(&args.extent, range_args)?;
+    let permission = Some(Permission { perm_type: perm_type.into(), key, range_end });
+
     let client = session.client().await?;
-    let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm };
-    let reply = answer(client.auth().role_grant_permission(request)).await?;
-    session.printer.auth_done(&reply, reply.header.as_ref(), &format!("Role {role} updated"))
+    let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: permission };
+    let response = call_without_timeout(client.auth().role_grant_permission(request)).await?;
+    session.printer.print_auth_change(
+        &response,
+        response.header.as_ref(),
+        &format!("Role {role} updated"),
+    )
 }
 
-fn role_grant_needs() -> Failure {
+fn role_grant_usage_error() -> Failure {
     Failure::bad_args(
         "role grant command requires role name, permission type, and key [endkey] as its argument",
     )
 }
 
-pub(crate) async fn role_revoke(session: &Session, line: &RoleRevoke) -> Result<(), Failure> {
-    let wanted =
+pub(crate) async fn run_role_revoke(session: &Session, args: &RoleRevoke) -> Result<(), Failure> {
+    let usage_message =
         "role revoke-permission command requires role name and key [endkey] as its argument";
-    let [role, range @ ..] = line.args.as_slice() else {
-        return Err(Failure::bad_args(wanted));
+    let [role, range_args @ ..] = args.args.as_slice() else {
+        return Err(Failure::bad_args(usage_message));
     };
-    let [given, ..] = range else { return Err(Failure::bad_args(wanted)) };
+    let [key_arg, ..] = range_args else { return Err(Failure::bad_args(usage_message)) };
     let role = text(role)?;
-    let given = given.display();
-    let (key, range_end) = permission_range(&line.extent, range)?;
+    let key_arg = key_arg.display();
+    let (key, range_end) = parse_permission_range(&args.extent, range_args)?;
+
     let client = session.client().await?;
     let request = pb::AuthRoleRevokePermissionRequest {
         role: role.to_owned(),
         key,
         range_end: range_end.clone(),
     };
-    let reply = answer(client.auth().role_revoke_permission(request)).await?;
-    let done = match range_end.as_ref() {
-        b"" => format!("Permission of key {given} is revoked from role {role}"),
+    let response = call_without_timeout(client.auth().role_revoke_permission(request)).await?;
+
+    let success_message = match range_end.as_ref() {
+        b"" => format!("Permission of key {key_arg} is revoked from role {role}"),
         b"\0" => {
-            format!("Permission of range [{given}, <open ended> is revoked from role {role}")
+            format!("Permission of range [{key_arg}, <open ended> is revoked from role {role}")
         }
         end => {
             let end = String::from_utf8_lossy(end);
-            format!("Permission of range [{given}, {end}) is revoked from role {role}")
+            format!("Permission of range [{key_arg}, {end}) is revoked from role {role}")
         }
     };
-    session.printer.auth_done(&reply, reply.header.as_ref(), &done)
+    session.printer.print_auth_change(&response, response.header.as_ref(), &success_message)
 }
 
-/// Returns the key range of a permission.
-fn permission_range(line: &Extent, range: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
-    let prefix = line.prefix;
-    let from_key = line.from_key;
-    let both = || Failure::bad_args("--from-key and --prefix flags are mutually exclusive");
-    let zero = || Bytes::from_static(&[0]);
-    let bytes = |key: &OsString| Bytes::copy_from_slice(key.as_bytes());
-    match range {
-        [key, ..] if key.is_empty() => match (prefix, from_key) {
-            (true, true) => Err(both()),
-            (false, false) => Ok((zero(), Bytes::new())),
-            _ => Ok((zero(), zero())),
+/// Returns the key and range end of a permission. A range end of `\0` means no upper bound.
+fn parse_permission_range(
+    flags: &Extent,
+    range_args: &[OsString],
+) -> Result<(Bytes, Bytes), Failure> {
+    let is_prefix = flags.prefix;
+    let is_from_key = flags.from_key;
+    let conflict_error =
+        || Failure::bad_args("--from-key and --prefix flags are mutually exclusive");
+    let nul_key = || Bytes::from_static(&[0]);
+    let to_bytes = |key: &OsString| Bytes::copy_from_slice(key.as_bytes());
+
+    match range_args {
+        [key, ..] if key.is_empty() => match (is_prefix, is_from_key) {
+            (true, true) => Err(conflict_error()),
+            (false, false) => Ok((nul_key(), Bytes::new())),
+            _ => Ok((nul_key(), nul_key())),
         },
-        [key] => match (prefix, from_key) {
-            (true, true) => Err(both()),
-            (true, false) => Ok((bytes(key), prefix_end(key.as_bytes()))),
-            (false, true) => Ok((bytes(key), zero())),
-            (false, false) => Ok((bytes(key), Bytes::new())),
+        [key] => match (is_prefix, is_from_key) {
+            (true, true) => Err(conflict_error()),
+            (true, false) => Ok((to_bytes(key), prefix_end(key.as_bytes()))),
+            (false, true) => Ok((to_bytes(key), nul_key())),
+            (false, false) => Ok((to_bytes(key), Bytes::new())),
         },
-        [_, ..] if prefix => {
+        [_, ..] if is_prefix => {
             Err(Failure::bad_args("unexpected endkey argument with --prefix flag"))
         }
-        [_, ..] if from_key => {
+        [_, ..] if is_from_key => {
             Err(Failure::bad_args("unexpected endkey argument with --from-key flag"))
         }
-        [key, end, ..] => Ok((bytes(key), bytes(end))),
+        [key, end, ..] => Ok((to_bytes(key), to_bytes(end))),
         [] => Err(Failure::bad_args("a permission requires a key")),
     }
 }

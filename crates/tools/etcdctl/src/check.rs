@@ -1,4 +1,4 @@
-//! Commands `check perf` and `check datascale`: measure how a cluster handles a load of puts.
+//! The `check perf` and `check datascale` commands, which measure a cluster under write load.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_cli::etcdctl::CheckLoad;
 use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
 use mainstay_env_os::StopSignals;
@@ -18,322 +19,409 @@ use tokio::time::Instant;
 use crate::error::{BAD_FEATURE, Failure, INVALID_INPUT, status_text};
 use crate::output::print_line;
 use crate::session::Session;
-use mainstay_cli::etcdctl::CheckLoad;
 
-/// Load of a check, with etcd's sizes.
-struct Load {
+/// A workload size that `--load` can select. The numbers match upstream.
+struct Workload {
     names: [&'static str; 2],
-    clients: usize,
-    /// Rate of `check perf`.
+    client_count: usize,
+    /// The target write rate of `check perf`.
     puts_per_second: u32,
-    /// Number of keys of `check datascale`.
-    keys: u64,
+    /// The number of keys that `check datascale` writes.
+    key_count: u64,
 }
 
-const LOADS: [Load; 4] = [
-    Load { names: ["s", "small"], clients: 50, puts_per_second: 150, keys: 10_000 },
-    Load { names: ["m", "medium"], clients: 200, puts_per_second: 1_000, keys: 100_000 },
-    Load { names: ["l", "large"], clients: 500, puts_per_second: 8_000, keys: 1_000_000 },
-    Load { names: ["xl", "xLarge"], clients: 1_000, puts_per_second: 15_000, keys: 3_000_000 },
+const WORKLOADS: [Workload; 4] = [
+    Workload { names: ["s", "small"], client_count: 50, puts_per_second: 150, key_count: 10_000 },
+    Workload {
+        names: ["m", "medium"],
+        client_count: 200,
+        puts_per_second: 1_000,
+        key_count: 100_000,
+    },
+    Workload {
+        names: ["l", "large"],
+        client_count: 500,
+        puts_per_second: 8_000,
+        key_count: 1_000_000,
+    },
+    Workload {
+        names: ["xl", "xLarge"],
+        client_count: 1_000,
+        puts_per_second: 15_000,
+        key_count: 3_000_000,
+    },
 ];
 
-/// Duration of the load in `check perf`.
-const PERF_TIME: Duration = Duration::from_secs(60);
-/// Timeout of each step of the clean-up.
-const CLEAN_UP_TIME: Duration = Duration::from_secs(30);
+/// How long `check perf` generates load.
+const PERF_DURATION: Duration = Duration::from_secs(60);
+/// The timeout for each cleanup request.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn perf(session: &Session, line: &CheckLoad) -> Result<(), Failure> {
-    let prefix = line.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
-    let (load, clients) = begin(session, line, prefix, "'").await?;
-    let begun = Instant::now();
-    let interval = Duration::from_secs(1) / load.puts_per_second;
+/// The size of each put that a check sends.
+struct PutSize {
+    /// The key length in bytes, not counting the prefix.
+    key_len: usize,
+    value_len: usize,
+}
+
+/// The result of one of the pass criteria of `check perf`.
+struct CriterionResult {
+    has_passed: bool,
+    pass_message: String,
+    fail_message: String,
+}
+
+pub(crate) async fn run_check_perf(session: &Session, args: &CheckLoad) -> Result<(), Failure> {
+    let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
+    let (workload, clients) = prepare_check(session, args, prefix, "'").await?;
+
+    let start_time = Instant::now();
+    let interval = Duration::from_secs(1) / workload.puts_per_second;
     let schedule = PutSchedule {
-        begun,
-        next: begun,
+        start_time,
+        next_put_time: start_time,
         interval,
-        time: PERF_TIME,
+        max_duration: PERF_DURATION,
         puts_started: 0,
-        puts_max: u64::MAX,
+        max_puts: u64::MAX,
     };
-    let figures = puts(&clients, prefix, [256, 1_024], schedule).await?;
-    if let Err(failure) = clean_up(session, line, prefix, &clients[0]).await {
+    let put_size = PutSize { key_len: 256, value_len: 1_024 };
+    let stats = run_put_load(&clients, prefix, put_size, schedule).await?;
+
+    if let Err(failure) = clean_up(session, args, prefix, &clients[0]).await {
         print_line(&format!(
             "FAIL: Cleanup failed during key deletion: ERROR({})",
             failure.message
         ));
     }
-    let wanted = f64::from(load.puts_per_second);
-    let reached = figures.seconds.len() as f64 / figures.duration.as_secs_f64();
-    let slowest = figures.slowest();
-    let deviation = figures.deviation();
-    let rate = reached as u64 + 1;
-    let verdicts = [
-        (
-            reached > 0.9 * wanted,
-            format!("Throughput is {rate} writes/s"),
-            format!("FAIL: Throughput too low: {rate} writes/s"),
-        ),
-        (
-            slowest <= 0.5,
-            format!("Slowest request took {slowest:.6}s"),
-            format!("Slowest request took too long: {slowest:.6}s"),
-        ),
-        (
-            deviation <= 0.1,
-            format!("Stddev is {deviation:.6}s"),
-            format!("Stddev too high: {deviation:.6}s"),
-        ),
-    ];
-    let mut passed = !figures.print_errors();
-    for (good, right, wrong) in verdicts {
-        print_line(&if good { format!("PASS: {right}") } else { wrong });
-        passed &= good;
-    }
-    print_line(if passed { "PASS" } else { "FAIL" });
-    if passed { Ok(()) } else { Err(Failure::error("")) }
+
+    report_perf(workload, &stats)
 }
 
-pub(crate) async fn data_scale(session: &Session, line: &CheckLoad) -> Result<(), Failure> {
-    let prefix = line.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
-    let (load, clients) = begin(session, line, prefix, "").await?;
-    let before = memory(session, "before").await?;
+/// Prints the results of `check perf`, and fails if any put failed or any criterion was missed.
+fn report_perf(workload: &Workload, stats: &PutStats) -> Result<(), Failure> {
+    let target_rate = f64::from(workload.puts_per_second);
+    let actual_rate = stats.latencies_secs.len() as f64 / stats.duration.as_secs_f64();
+    let max_latency_secs = stats.max_latency_secs();
+    let stddev_secs = stats.stddev_secs();
+    let rounded_rate = actual_rate as u64 + 1;
+
+    let results = [
+        CriterionResult {
+            has_passed: actual_rate > 0.9 * target_rate,
+            pass_message: format!("Throughput is {rounded_rate} writes/s"),
+            fail_message: format!("FAIL: Throughput too low: {rounded_rate} writes/s"),
+        },
+        CriterionResult {
+            has_passed: max_latency_secs <= 0.5,
+            pass_message: format!("Slowest request took {max_latency_secs:.6}s"),
+            fail_message: format!("Slowest request took too long: {max_latency_secs:.6}s"),
+        },
+        CriterionResult {
+            has_passed: stddev_secs <= 0.1,
+            pass_message: format!("Stddev is {stddev_secs:.6}s"),
+            fail_message: format!("Stddev too high: {stddev_secs:.6}s"),
+        },
+    ];
+
+    stats.print_errors();
+    for result in &results {
+        if result.has_passed {
+            print_line(&format!("PASS: {}", result.pass_message));
+        } else {
+            print_line(&result.fail_message);
+        }
+    }
+
+    let has_passed = !stats.has_errors() && results.iter().all(|result| result.has_passed);
+    print_line(if has_passed { "PASS" } else { "FAIL" });
+    if has_passed { Ok(()) } else { Err(Failure::error("")) }
+}
+
+pub(crate) async fn run_check_data_scale(
+    session: &Session,
+    args: &CheckLoad,
+) -> Result<(), Failure> {
+    let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
+    let (workload, clients) = prepare_check(session, args, prefix, "").await?;
+    let memory_before = fetch_resident_bytes(session, "before").await?;
+
     print_line(&format!(
         "Start data scale check for work load [{} key-value pairs, 1024 bytes per key-value, {} \
          concurrent clients].",
-        load.keys, load.clients
+        workload.key_count, workload.client_count
     ));
-    let begun = Instant::now();
-    let interval = Duration::ZERO;
-    let time = Duration::MAX;
-    let schedule =
-        PutSchedule { begun, next: begun, interval, time, puts_started: 0, puts_max: load.keys };
-    let figures = puts(&clients, prefix, [512, 512], schedule).await?;
-    let after = memory(session, "after").await;
-    clean_up(session, line, prefix, &clients[0]).await?;
-    let used = (after? - before) / f64::from(1 << 20);
-    if figures.print_errors() {
+
+    let start_time = Instant::now();
+    let schedule = PutSchedule {
+        start_time,
+        next_put_time: start_time,
+        interval: Duration::ZERO,
+        max_duration: Duration::MAX,
+        puts_started: 0,
+        max_puts: workload.key_count,
+    };
+    let put_size = PutSize { key_len: 512, value_len: 512 };
+    let stats = run_put_load(&clients, prefix, put_size, schedule).await?;
+
+    // Clean up even if the memory usage cannot be read.
+    let memory_after = fetch_resident_bytes(session, "after").await;
+    clean_up(session, args, prefix, &clients[0]).await?;
+
+    let used_mib = (memory_after? - memory_before) / f64::from(1 << 20);
+    if stats.has_errors() {
+        stats.print_errors();
         return Err(Failure::error(""));
     }
-    print_line(&format!("PASS: Approximate system memory used : {used:.2} MB."));
+    print_line(&format!("PASS: Approximate system memory used : {used_mib:.2} MB."));
     Ok(())
 }
 
-/// Returns the selected load and its clients. Refuses a prefix under which keys exist. `mark` is
-/// the quotation mark around the command in the refusal, as in etcd's text.
-async fn begin(
+/// Looks up the workload and connects its clients. Fails if keys already exist under `prefix`.
+///
+/// `quote_mark` surrounds the suggested command in that error, because upstream quotes it for
+/// `check perf` but not for `check datascale`.
+async fn prepare_check(
     session: &Session,
-    line: &CheckLoad,
+    args: &CheckLoad,
     prefix: &OsStr,
-    mark: &str,
-) -> Result<(&'static Load, Vec<Client>), Failure> {
-    let load = selected_load(&line.load)?;
-    let clients = connect(session, load).await?;
+    quote_mark: &str,
+) -> Result<(&'static Workload, Vec<Client>), Failure> {
+    let workload = find_workload(&args.load)?;
+    let clients = connect_clients(session, workload).await?;
+
     if has_keys(&clients[0], prefix).await? {
-        let name = quote(prefix.as_bytes());
-        let command = format!("{mark}etcdctl del --prefix {}{mark}", prefix.display());
+        let quoted_prefix = quote(prefix.as_bytes());
+        let command = format!("{quote_mark}etcdctl del --prefix {}{quote_mark}", prefix.display());
         crate::output::print_error(
             "Warning: unless an earlier check left these keys, keep them and pass another --prefix",
         );
-        let text = format!("prefix {name} has keys. Delete with {command} first");
-        return Err(Failure::new(INVALID_INPUT, text));
+        let message = format!("prefix {quoted_prefix} has keys. Delete with {command} first");
+        return Err(Failure::new(INVALID_INPUT, message));
     }
-    Ok((load, clients))
+    Ok((workload, clients))
 }
 
-fn selected_load(name: &str) -> Result<&'static Load, Failure> {
-    let load = LOADS.iter().find(|load| load.names.contains(&name));
-    load.ok_or_else(|| Failure::new(BAD_FEATURE, format!("unknown load option {name}")))
+fn find_workload(name: &str) -> Result<&'static Workload, Failure> {
+    let workload = WORKLOADS.iter().find(|workload| workload.names.contains(&name));
+    workload.ok_or_else(|| Failure::new(BAD_FEATURE, format!("unknown load option {name}")))
 }
 
-async fn connect(session: &Session, load: &Load) -> Result<Vec<Client>, Failure> {
+async fn connect_clients(session: &Session, workload: &Workload) -> Result<Vec<Client>, Failure> {
     let mut clients = Vec::new();
-    while clients.len() < load.clients {
+    while clients.len() < workload.client_count {
         clients.push(session.client().await?);
     }
     Ok(clients)
 }
 
 async fn has_keys(client: &Client, prefix: &OsStr) -> Result<bool, Failure> {
-    let (key, range_end) = range(prefix);
+    let (key, range_end) = prefix_range(prefix);
     let request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
     Ok(!client.kv().range(request).await?.into_inner().kvs.is_empty())
 }
 
-fn range(prefix: &OsStr) -> (Bytes, Bytes) {
+fn prefix_range(prefix: &OsStr) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(prefix.as_bytes()), prefix_end(prefix.as_bytes()))
 }
 
-/// Rate limiter for the puts of all clients.
+/// A rate limiter, shared by all clients, that assigns a start time to each put.
 struct PutSchedule {
-    begun: Instant,
-    /// Earliest time of the next put.
-    next: Instant,
+    start_time: Instant,
+    /// The earliest time at which the next put may start.
+    next_put_time: Instant,
     interval: Duration,
-    /// Puts start only within this time after `begun`.
-    time: Duration,
+    /// How long after `start_time` new puts may still start.
+    max_duration: Duration,
     puts_started: u64,
-    puts_max: u64,
+    max_puts: u64,
 }
 
 impl PutSchedule {
-    /// Returns the number and the time of the next put; `None` after the last.
+    /// Returns the sequence number and send time of the next put, or `None` if the load is over.
     fn next_put(&mut self) -> Option<(u64, Instant)> {
-        let at = self.next.max(Instant::now());
-        if self.puts_started >= self.puts_max || at - self.begun >= self.time {
+        let send_time = self.next_put_time.max(Instant::now());
+        if self.puts_started >= self.max_puts || send_time - self.start_time >= self.max_duration {
             return None;
         }
+
         self.puts_started += 1;
-        self.next = at + self.interval;
-        Some((self.puts_started, at))
+        self.next_put_time = send_time + self.interval;
+        Some((self.puts_started, send_time))
     }
 
-    fn percent(&self) -> f64 {
-        let time = self.begun.elapsed().as_secs_f64() / self.time.as_secs_f64();
-        100.0 * time.max(self.puts_started as f64 / self.puts_max as f64).min(1.0)
+    fn percent_complete(&self) -> f64 {
+        let time_fraction =
+            self.start_time.elapsed().as_secs_f64() / self.max_duration.as_secs_f64();
+        let put_fraction = self.puts_started as f64 / self.max_puts as f64;
+        100.0 * time_fraction.max(put_fraction).min(1.0)
     }
 }
 
 /// Latencies and errors of the puts.
 #[derive(Default)]
-struct Figures {
+struct PutStats {
     /// Latency of each successful put.
-    seconds: Vec<f64>,
-    /// Number of failures for each error text.
-    errors: BTreeMap<String, usize>,
+    latencies_secs: Vec<f64>,
+    /// The number of failed puts for each error message.
+    error_counts: BTreeMap<String, usize>,
     duration: Duration,
 }
 
-impl Figures {
-    fn slowest(&self) -> f64 {
-        self.seconds.iter().copied().fold(0.0, f64::max)
+impl PutStats {
+    fn max_latency_secs(&self) -> f64 {
+        self.latencies_secs.iter().copied().fold(0.0, f64::max)
     }
 
-    fn deviation(&self) -> f64 {
-        let count = self.seconds.len().max(1) as f64;
-        let mean = self.seconds.iter().sum::<f64>() / count;
-        (self.seconds.iter().map(|took| (took - mean).powi(2)).sum::<f64>() / count).sqrt()
+    fn stddev_secs(&self) -> f64 {
+        let count = self.latencies_secs.len().max(1) as f64;
+        let mean = self.latencies_secs.iter().sum::<f64>() / count;
+        let sum_of_squares: f64 =
+            self.latencies_secs.iter().map(|latency| (latency - mean).powi(2)).sum();
+        (sum_of_squares / count).sqrt()
     }
 
-    /// Prints the errors, and returns whether there were any.
-    fn print_errors(&self) -> bool {
-        if !self.errors.is_empty() {
+    fn has_errors(&self) -> bool {
+        !self.error_counts.is_empty()
+    }
+
+    fn print_errors(&self) {
+        if self.has_errors() {
             print_line("FAIL: too many errors");
         }
-        for (error, count) in &self.errors {
+        for (error, count) in &self.error_counts {
             print_line(&format!("FAIL: ERROR({error}) -> {count}"));
         }
-        !self.errors.is_empty()
     }
 }
 
-/// Puts keys and values of these sizes from all clients. SIGINT or SIGTERM ends the load after the
-/// puts in progress.
-async fn puts(
+/// Sends puts from all clients concurrently. On SIGINT or SIGTERM, the puts in flight complete
+/// and no new ones start.
+async fn run_put_load(
     clients: &[Client],
     prefix: &OsStr,
-    [key, value]: [usize; 2],
+    PutSize { key_len, value_len }: PutSize,
     schedule: PutSchedule,
-) -> Result<Figures, Failure> {
-    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    let begun = schedule.begun;
+) -> Result<PutStats, Failure> {
+    let mut stop_signals =
+        StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
+    let start_time = schedule.start_time;
     let schedule = Arc::new(Mutex::new(schedule));
-    let value = Bytes::from(vec![0; value]);
-    let mut putting: JoinSet<Figures> = clients
-        .iter()
-        .map(|client| {
-            put(client.clone(), prefix.to_owned(), key, value.clone(), Arc::clone(&schedule))
-        })
-        .collect();
-    let mut all = Figures::default();
+    let value = Bytes::from(vec![0; value_len]);
+
+    let mut workers = JoinSet::new();
+    for client in clients {
+        workers.spawn(run_put_worker(
+            client.clone(),
+            prefix.to_owned(),
+            key_len,
+            value.clone(),
+            Arc::clone(&schedule),
+        ));
+    }
+
+    let mut total_stats = PutStats::default();
     let progress = mainstay_cli::progress::percent();
     let mut progress_ticks = tokio::time::interval(Duration::from_secs(1));
-    let lock = || schedule.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock_schedule = || schedule.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         tokio::select! {
-            done = putting.join_next() => {
-                let Some(done) = done else { break };
-                let figures = done.map_err(|error| Failure::error(error.to_string()))?;
-                all.seconds.extend(figures.seconds);
-                for (error, count) in figures.errors {
-                    *all.errors.entry(error).or_default() += count;
+            join_result = workers.join_next() => {
+                let Some(join_result) = join_result else { break };
+                let stats = join_result.map_err(|error| Failure::error(error.to_string()))?;
+                total_stats.latencies_secs.extend(stats.latencies_secs);
+                for (error, count) in stats.error_counts {
+                    *total_stats.error_counts.entry(error).or_default() += count;
                 }
             }
-            _ = stop.recv() => lock().puts_max = 0,
-            _ = progress_ticks.tick() => progress.set_position(lock().percent() as u64),
+            _ = stop_signals.recv() => lock_schedule().max_puts = 0,
+            _ = progress_ticks.tick() => {
+                progress.set_position(lock_schedule().percent_complete() as u64);
+            }
         }
     }
-    all.duration = begun.elapsed();
-    Ok(all)
+
+    total_stats.duration = start_time.elapsed();
+    Ok(total_stats)
 }
 
-/// Puts keys from one client until the load ends.
-async fn put(
+/// Sends puts from one client until the schedule is exhausted.
+async fn run_put_worker(
     client: Client,
     prefix: OsString,
-    length: usize,
+    key_len: usize,
     value: Bytes,
     schedule: Arc<Mutex<PutSchedule>>,
-) -> Figures {
-    /// The factor is odd, so that different numbers give different keys, and large, so that the
-    /// keys are scattered.
-    const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
-    let mut figures = Figures::default();
+) -> PutStats {
+    /// Odd, so that distinct sequence numbers map to distinct keys, and large, so that the keys
+    /// are spread across the key space.
+    const SCATTER_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    let mut stats = PutStats::default();
     loop {
-        let turn = schedule.lock().unwrap_or_else(PoisonError::into_inner).next_put();
-        let Some((number, at)) = turn else { return figures };
+        let next_put = schedule.lock().unwrap_or_else(PoisonError::into_inner).next_put();
+        let Some((sequence_number, send_time)) = next_put else { return stats };
+
         let mut key = prefix.clone().into_vec();
-        key.extend(number.wrapping_mul(SCATTER).to_be_bytes());
-        key.resize(prefix.len() + length, 0);
+        key.extend(sequence_number.wrapping_mul(SCATTER_MULTIPLIER).to_be_bytes());
+        key.resize(prefix.len() + key_len, 0);
         let request =
             pb::PutRequest { key: key.into(), value: value.clone(), ..Default::default() };
-        tokio::time::sleep_until(at).await;
-        let begun = Instant::now();
+
+        tokio::time::sleep_until(send_time).await;
+        let start_time = Instant::now();
         match client.kv().put(request).await {
-            Ok(_) => figures.seconds.push(begun.elapsed().as_secs_f64()),
-            Err(status) => *figures.errors.entry(status_text(&status)).or_default() += 1,
+            Ok(_) => stats.latencies_secs.push(start_time.elapsed().as_secs_f64()),
+            Err(status) => *stats.error_counts.entry(status_text(&status)).or_default() += 1,
         }
     }
 }
 
-/// Deletes the keys. Compacts and defragments if the flags ask for it.
+/// Deletes the keys that the check wrote, then compacts and defragments if requested.
 async fn clean_up(
     session: &Session,
-    line: &CheckLoad,
+    args: &CheckLoad,
     prefix: &OsStr,
     client: &Client,
 ) -> Result<(), Failure> {
-    let (key, range_end) = range(prefix);
+    let (key, range_end) = prefix_range(prefix);
     let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
-    let deleted = with_clean_up_timeout(client.kv().delete_range(request)).await?;
-    let revision = deleted.into_inner().header.map_or(0, |header| header.revision);
-    if line.auto_compact {
+    let response = with_cleanup_timeout(client.kv().delete_range(request)).await?;
+    let revision = response.into_inner().header.map_or(0, |header| header.revision);
+
+    if args.auto_compact {
         print_line(&format!("Compacting with revision {revision}"));
         let request = pb::CompactionRequest { revision, physical: true };
-        with_clean_up_timeout(client.kv().compact(request)).await?;
+        with_cleanup_timeout(client.kv().compact(request)).await?;
         print_line(&format!("Compacted with revision {revision}"));
     }
-    for endpoint in session.endpoints().iter().filter(|_| line.auto_defrag) {
-        let name = quote(endpoint.as_bytes());
-        print_line(&format!("Defragmenting {name}"));
-        let client = session.connect(endpoint).await?;
-        with_clean_up_timeout(client.maintenance().defragment(pb::DefragmentRequest {})).await?;
-        print_line(&format!("Defragmented {name}"));
+
+    if args.auto_defrag {
+        for endpoint in &session.endpoints() {
+            let quoted_endpoint = quote(endpoint.as_bytes());
+            print_line(&format!("Defragmenting {quoted_endpoint}"));
+            let client = session.connect(endpoint).await?;
+            with_cleanup_timeout(client.maintenance().defragment(pb::DefragmentRequest {})).await?;
+            print_line(&format!("Defragmented {quoted_endpoint}"));
+        }
     }
     Ok(())
 }
 
-async fn with_clean_up_timeout<T>(
-    work: impl Future<Output = Result<T, tonic::Status>>,
+async fn with_cleanup_timeout<T>(
+    call: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, Failure> {
-    match tokio::time::timeout(CLEAN_UP_TIME, work).await {
-        Ok(done) => Ok(done?),
+    match tokio::time::timeout(CLEANUP_TIMEOUT, call).await {
+        Ok(result) => Ok(result?),
         Err(_) => Err(Failure::error("context deadline exceeded")),
     }
 }
 
-/// Returns the resident memory of the first endpoint's member, in bytes.
-async fn memory(session: &Session, when: &str) -> Result<f64, Failure> {
-    const NAME: &str = "process_resident_memory_bytes ";
+/// Returns the resident memory of the member at the first endpoint, in bytes. `phase` is
+/// "before" or "after", and appears in the failure message.
+async fn fetch_resident_bytes(session: &Session, phase: &str) -> Result<f64, Failure> {
+    const METRIC_PREFIX: &str = "process_resident_memory_bytes ";
+
     let endpoints = session.endpoints();
     let metrics = match http_get(&endpoints[0], &session.options(), "/metrics").await {
         Ok(metrics) => metrics,
@@ -342,9 +430,11 @@ async fn memory(session: &Session, when: &str) -> Result<f64, Failure> {
             String::new()
         }
     };
-    let value = metrics.lines().find_map(|line| line.strip_prefix(NAME)?.parse().ok());
-    value.ok_or_else(|| {
-        print_line(&format!("FAIL: Could not read {NAME}{when} the put operations."));
+
+    let resident_bytes =
+        metrics.lines().find_map(|line| line.strip_prefix(METRIC_PREFIX)?.parse().ok());
+    resident_bytes.ok_or_else(|| {
+        print_line(&format!("FAIL: Could not read {METRIC_PREFIX}{phase} the put operations."));
         Failure::error("")
     })
 }

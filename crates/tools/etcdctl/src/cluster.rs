@@ -1,146 +1,160 @@
-//! Commands `member list`, `endpoint`, `alarm` and `defrag`.
+//! The `member list`, `endpoint`, `alarm` and `defrag` commands.
 
 use std::future::{Future, poll_fn};
 use std::task::Poll;
 use std::time::Instant;
 
+use mainstay_cli::etcdctl::{EndpointHashKv, Endpoints, MemberList};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_duration;
 
 use crate::error::{BAD_FEATURE, Failure, status_text};
-use crate::output::{Health, print_error, print_line};
+use crate::output::{EndpointHealth, print_error, print_line};
 use crate::session::Session;
-use mainstay_cli::etcdctl::{EndpointHashKv, Endpoints, MemberList};
 
-pub(crate) async fn member_list(session: &Session, line: &MemberList) -> Result<(), Failure> {
-    let linearizable = match line.consistency.as_str() {
+pub(crate) async fn run_member_list(session: &Session, args: &MemberList) -> Result<(), Failure> {
+    let is_linearizable = match args.consistency.as_str() {
         "l" => true,
         "s" => false,
         other => {
             return Err(Failure::new(BAD_FEATURE, format!("unknown consistency flag {other:?}")));
         }
     };
+
     let client = session.client().await?;
-    let request = pb::MemberListRequest { linearizable };
-    let answer = session.with_command_timeout(client.cluster().member_list(request)).await?;
-    session.printer.member_list(&answer.into_inner())
+    let request = pb::MemberListRequest { linearizable: is_linearizable };
+    let response = session.with_command_timeout(client.cluster().member_list(request)).await?;
+    session.printer.print_member_list(&response.into_inner())
 }
 
-/// Returns the given endpoints, or with `--cluster` those of all members.
-async fn endpoints(session: &Session, line: &Endpoints) -> Result<Vec<String>, Failure> {
-    if !line.cluster {
+/// Returns the configured endpoints or, with `--cluster`, the client URLs of all members.
+async fn select_endpoints(session: &Session, args: &Endpoints) -> Result<Vec<String>, Failure> {
+    if !args.cluster {
         return Ok(session.endpoints());
     }
-    Ok(members(session).await?.into_iter().flat_map(|m| m.client_ur_ls).collect())
+    Ok(fetch_members(session).await?.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// Lists all members, for their endpoints.
-async fn members(session: &Session) -> Result<Vec<pb::Member>, Failure> {
-    let listing = async {
+/// Fetches the member list from which `--cluster` takes its endpoints.
+async fn fetch_members(session: &Session) -> Result<Vec<pb::Member>, Failure> {
+    let list_future = async {
         let client = session.client().await?;
         let request = pb::MemberListRequest { linearizable: true };
         session.with_command_timeout(client.cluster().member_list(request)).await
     };
-    let members = listing.await.map_err(|Failure { code, message, usage }| {
+
+    let response = list_future.await.map_err(|Failure { code, message, usage }| {
         let message = format!("failed to fetch endpoints from etcd cluster member list: {message}");
         Failure { code, message, usage }
     })?;
-    Ok(members.into_inner().members)
+    Ok(response.into_inner().members)
 }
 
-/// Returns the endpoints like [`endpoints`], but with `--cluster` those of the leader come last. So
-/// the leader's clients are disturbed only once, when the other members have finished.
-async fn endpoints_leader_last(
+/// Like [`select_endpoints`], but with `--cluster` the leader's endpoints come last, so that the
+/// leader's clients are disrupted only once, after the other members have finished.
+async fn select_endpoints_leader_last(
     session: &Session,
-    line: &Endpoints,
+    args: &Endpoints,
 ) -> Result<Vec<String>, Failure> {
-    if !line.cluster {
+    if !args.cluster {
         return Ok(session.endpoints());
     }
-    let mut members = members(session).await?;
-    let mut leader = None;
+
+    let mut members = fetch_members(session).await?;
+    let mut leader_id = None;
     for endpoint in members.iter().flat_map(|member| &member.client_ur_ls) {
-        // An endpoint that does not answer is reported when its turn comes.
+        // Skip unreachable endpoints here. The caller reports them when it connects.
         let Ok(client) = session.connect(endpoint).await else { continue };
-        let asked =
+        let status_result =
             session.with_command_timeout(client.maintenance().status(pb::StatusRequest {})).await;
-        if let Ok(status) = asked
+        if let Ok(status) = status_result
             && status.get_ref().leader != 0
         {
-            leader = Some(status.get_ref().leader);
+            leader_id = Some(status.get_ref().leader);
             break;
         }
     }
+
     // The sort is stable, so the other members keep the list's order.
-    members.sort_by_key(|member| Some(member.id) == leader);
+    members.sort_by_key(|member| Some(member.id) == leader_id);
     Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// Checks all endpoints concurrently, and shows them in the order of their replies.
-pub(crate) async fn health(session: &Session, line: &Endpoints) -> Result<(), Failure> {
-    let endpoints = endpoints(session, line).await?;
-    let asking = endpoints.into_iter().map(|endpoint| health_of(session, endpoint));
-    let all = collect_as_completed(asking).await;
-    session.printer.health(&all)?;
-    if all.iter().any(|h| h.error.is_some()) {
+/// Checks all endpoints concurrently, and prints the results in order of completion.
+pub(crate) async fn run_endpoint_health(
+    session: &Session,
+    args: &Endpoints,
+) -> Result<(), Failure> {
+    let endpoints = select_endpoints(session, args).await?;
+    let health_checks =
+        endpoints.into_iter().map(|endpoint| check_endpoint_health(session, endpoint));
+    let results = collect_as_completed(health_checks).await;
+
+    session.printer.print_health(&results)?;
+    if results.iter().any(|health| health.error.is_some()) {
         return Err(Failure::error("unhealthy cluster"));
     }
     Ok(())
 }
 
-/// Runs all futures concurrently, and returns their results in the order in which they end.
-async fn collect_as_completed<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut running: Vec<_> = work.map(Box::pin).collect();
-    let mut ended = Vec::with_capacity(running.len());
+/// Runs all futures concurrently, and returns their results in order of completion.
+async fn collect_as_completed<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let mut pending_futures: Vec<_> = futures.map(Box::pin).collect();
+    let mut results = Vec::with_capacity(pending_futures.len());
+
     poll_fn(|context| {
-        running.retain_mut(|future| match future.as_mut().poll(context) {
+        pending_futures.retain_mut(|future| match future.as_mut().poll(context) {
             Poll::Ready(value) => {
-                ended.push(value);
+                results.push(value);
                 false
             }
             Poll::Pending => true,
         });
-        if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if pending_futures.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    ended
+    results
 }
 
-async fn health_of(session: &Session, endpoint: String) -> Health {
-    let begun = Instant::now();
+async fn check_endpoint_health(session: &Session, endpoint: String) -> EndpointHealth {
+    let start_time = Instant::now();
     let error = match session.connect(&endpoint).await {
         Err(failure) => Some(failure.message),
-        Ok(client) => match session.with_command_timeout(probe(&client)).await {
+        Ok(client) => match session.with_command_timeout(probe_health(&client)).await {
             Ok(alarms) if alarms.is_empty() => None,
             Ok(alarms) => Some(format!("Active Alarm(s): {alarms}")),
             Err(failure) => Some(failure.message),
         },
     };
-    Health { endpoint, took: begun.elapsed(), error }
+    EndpointHealth { endpoint, elapsed: start_time.elapsed(), error }
 }
 
 /// Reads a key linearizably, then returns the names of the active alarms.
-async fn probe(client: &Client) -> Result<String, tonic::Status> {
+async fn probe_health(client: &Client) -> Result<String, tonic::Status> {
     let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
     match client.kv().range(request).await {
-        // A refusal for lack of permission also proves that the member is healthy.
+        // A permission error also proves that the member is healthy.
         Err(status) if status.code() != tonic::Code::PermissionDenied => return Err(status),
         _ => {}
     }
+
     let alarms = client.maintenance().alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
-    let name = |a: &pb::AlarmMember| match pb::AlarmType::try_from(a.alarm) {
+    let alarm_name = |alarm: &pb::AlarmMember| match pb::AlarmType::try_from(alarm.alarm) {
         Ok(pb::AlarmType::Nospace) => "NOSPACE ",
         Ok(pb::AlarmType::Corrupt) => "CORRUPT ",
         _ => "UNKNOWN ",
     };
-    Ok(alarms.iter().map(name).collect())
+    Ok(alarms.iter().map(alarm_name).collect())
 }
 
-pub(crate) async fn status(session: &Session, line: &Endpoints) -> Result<(), Failure> {
-    let mut all = Vec::new();
-    let mut failed = None;
-    for endpoint in endpoints(session, line).await? {
+pub(crate) async fn run_endpoint_status(
+    session: &Session,
+    args: &Endpoints,
+) -> Result<(), Failure> {
+    let mut responses = Vec::new();
+    let mut has_failed = false;
+    for endpoint in select_endpoints(session, args).await? {
         let result = match session.connect(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
@@ -149,110 +163,121 @@ pub(crate) async fn status(session: &Session, line: &Endpoints) -> Result<(), Fa
                     .await
             }
         };
+
         match result {
-            Ok(answer) => all.push((endpoint, answer.into_inner())),
+            Ok(response) => responses.push((endpoint, response.into_inner())),
             Err(failure) => {
-                let why = &failure.message;
-                print_error(&format!("Failed to get the status of endpoint {endpoint} ({why})"));
-                failed = Some(failure);
+                let reason = &failure.message;
+                print_error(&format!("Failed to get the status of endpoint {endpoint} ({reason})"));
+                has_failed = true;
             }
         }
     }
-    session.printer.status(&all)?;
-    failed.map_or(Ok(()), |_| Err(Failure::error("")))
+
+    session.printer.print_endpoint_status(&responses)?;
+    if has_failed { Err(Failure::error("")) } else { Ok(()) }
 }
 
-pub(crate) async fn hash_kv(session: &Session, line: &EndpointHashKv) -> Result<(), Failure> {
-    let revision = line.rev;
-    let mut all = Vec::new();
-    let mut failed = None;
-    for endpoint in endpoints(session, &line.endpoints).await? {
+pub(crate) async fn run_endpoint_hash_kv(
+    session: &Session,
+    args: &EndpointHashKv,
+) -> Result<(), Failure> {
+    let mut responses = Vec::new();
+    let mut last_failure = None;
+    for endpoint in select_endpoints(session, &args.endpoints).await? {
         let result = match session.connect(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
-                session
-                    .with_command_timeout(
-                        client.maintenance().hash_kv(pb::HashKvRequest { revision }),
-                    )
-                    .await
+                let request = pb::HashKvRequest { revision: args.rev };
+                session.with_command_timeout(client.maintenance().hash_kv(request)).await
             }
         };
+
         match result {
-            Ok(answer) => all.push((endpoint, answer.into_inner())),
+            Ok(response) => responses.push((endpoint, response.into_inner())),
             Err(failure) => {
                 print_error(&format!(
                     "Failed to get the hash of endpoint {endpoint} ({})",
                     failure.message
                 ));
-                failed = Some(failure);
+                last_failure = Some(failure);
             }
         }
     }
-    session.printer.hash_kv(&all)?;
-    failed.map_or(Ok(()), Err)
+
+    session.printer.print_hash_kv(&responses)?;
+    last_failure.map_or(Ok(()), Err)
 }
 
-pub(crate) async fn alarm_list(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn run_alarm_list(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer = session
+    let response = session
         .with_command_timeout(client.maintenance().alarm(pb::AlarmRequest::default()))
         .await?;
-    session.printer.alarms(&answer.into_inner())
+    session.printer.print_alarms(&response.into_inner())
 }
 
-pub(crate) async fn alarm_disarm(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn run_alarm_disarm(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
     let mut maintenance = client.maintenance();
-    let answer = session
+    let response = session
         .with_command_timeout(async {
-            let raised = maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner();
-            // The result joins the replies of several calls, so it has no header.
-            let mut disarmed = pb::AlarmResponse::default();
-            for alarm in raised.alarms {
+            let list_response = maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner();
+
+            // This merges the responses of several calls, so it has no header.
+            let mut merged_response = pb::AlarmResponse::default();
+            for alarm in list_response.alarms {
                 let request = pb::AlarmRequest {
                     action: pb::alarm_request::AlarmAction::Deactivate as i32,
                     member_id: alarm.member_id,
                     alarm: alarm.alarm,
                 };
-                let answer = maintenance.alarm(request).await?.into_inner();
-                disarmed.alarms.extend(answer.alarms);
+                let response = maintenance.alarm(request).await?.into_inner();
+                merged_response.alarms.extend(response.alarms);
             }
-            Ok(disarmed)
+            Ok(merged_response)
         })
         .await?;
-    session.printer.alarms(&answer)
+
+    session.printer.print_alarms(&response)
 }
 
-pub(crate) async fn defrag(session: &Session, line: &Endpoints) -> Result<(), Failure> {
-    let mut failed = false;
-    for endpoint in endpoints_leader_last(session, line).await? {
-        let begun = Instant::now();
-        // A large file takes longer than the default timeout, which therefore applies only if it
-        // was given.
+pub(crate) async fn run_defrag(session: &Session, args: &Endpoints) -> Result<(), Failure> {
+    let mut has_failed = false;
+    for endpoint in select_endpoints_leader_last(session, args).await? {
+        let start_time = Instant::now();
+        // Defragmenting a large database takes longer than the default timeout, so the timeout
+        // applies only if it was set explicitly.
         let result = match session.connect(&endpoint).await {
             Err(failure) => Err(failure.message),
             Ok(client) => {
                 let mut maintenance = client.maintenance();
-                let work = maintenance.defragment(pb::DefragmentRequest {});
+                let defrag_call = maintenance.defragment(pb::DefragmentRequest {});
                 if session.has_command_timeout {
-                    session.with_command_timeout(work).await.map(drop).map_err(|f| f.message)
+                    session
+                        .with_command_timeout(defrag_call)
+                        .await
+                        .map(drop)
+                        .map_err(|failure| failure.message)
                 } else {
-                    work.await.map(drop).map_err(|s| status_text(&s))
+                    defrag_call.await.map(drop).map_err(|status| status_text(&status))
                 }
             }
         };
-        let took = format_duration(begun.elapsed());
+
+        let elapsed = format_duration(start_time.elapsed());
         match result {
-            Ok(()) => {
-                print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))
-            }
-            Err(why) => {
+            Ok(()) => print_line(&format!(
+                "Finished defragmenting etcd member[{endpoint}]. took {elapsed}"
+            )),
+            Err(reason) => {
                 print_error(&format!(
-                    "Failed to defragment etcd member[{endpoint}]. took {took}. ({why})"
+                    "Failed to defragment etcd member[{endpoint}]. took {elapsed}. ({reason})"
                 ));
-                failed = true;
+                has_failed = true;
             }
         }
     }
-    if failed { Err(Failure::error("")) } else { Ok(()) }
+
+    if has_failed { Err(Failure::error("")) } else { Ok(()) }
 }

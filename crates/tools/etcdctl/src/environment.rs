@@ -1,4 +1,4 @@
-//! The variables `ETCDCTL_*`, each of which stands for a flag that a command inherits.
+//! The `ETCDCTL_*` environment variables, each of which sets a global or inherited flag.
 
 use std::ffi::{OsStr, OsString};
 
@@ -12,93 +12,104 @@ use crate::error::Failure;
 use crate::kubeadm;
 use crate::output::print_error;
 
-const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding \
+const CONFLICT_MESSAGE: &str = "conflicting environment variable is shadowed by corresponding \
                         command-line flag (either unset environment variable or disable flag))";
 
-/// Parses the arguments again, with the flags of the environment. Also returns whether
-/// `--command-timeout` was given in either way.
+/// Parses the arguments again, adding the flags that are set by environment variables. Also
+/// returns whether `--command-timeout` was set, either as a flag or as a variable.
 ///
-/// A variable whose flag is also set is refused, and an unknown or invalid one causes a
-/// warning.
+/// Fails if both a variable and its flag are set. Unknown or invalid variables cause a warning.
+// RENAME apply=reparse_with_env_flags
 pub(crate) fn apply(
     args: &[OsString],
     command: &Command,
     matches: &ArgMatches,
 ) -> Result<(Etcdctl, bool), Failure> {
-    let program = Etcdctl::command();
-    let mut flags: Vec<_> = program.get_arguments().map(|flag| (flag, matches)).collect();
-    // In etcdctl, `--cluster` belongs to the group `endpoint`. No other group has a flag.
-    let group = Endpoints::augment_args(clap::Command::new("endpoint"));
-    if let Some((_, inner)) =
+    let root_command = Etcdctl::command();
+    let mut flags: Vec<_> = root_command.get_arguments().map(|flag| (flag, matches)).collect();
+    // Upstream defines `--cluster` on the `endpoint` group. No other group has its own flags.
+    let endpoint_group = Endpoints::augment_args(clap::Command::new("endpoint"));
+    if let Some((_, sub_matches)) =
         matches.subcommand_matches("endpoint").and_then(ArgMatches::subcommand)
     {
-        flags.extend(group.get_arguments().map(|flag| (flag, inner)));
+        flags.extend(endpoint_group.get_arguments().map(|flag| (flag, sub_matches)));
     }
-    let mut all = Vec::new();
+
+    let mut combined_args = Vec::new();
     for (name, value) in std::env::vars_os() {
-        // Most variables belong to other programs, and may be any bytes.
+        // Most variables are meant for other programs, and need not be valid UTF-8.
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else {
             continue;
         };
-        let Some((flag, matches)) = flags.iter().find(|(flag, _)| variable(flag) == name) else {
-            let is_watch = matches!(command, Command::Watch(_))
+        let Some((flag, matches)) = flags.iter().find(|(flag, _)| env_var_name(flag) == name)
+        else {
+            let is_watch_variable = matches!(command, Command::Watch(_))
                 && matches!(name, "ETCDCTL_WATCH_KEY" | "ETCDCTL_WATCH_RANGE_END");
-            // Most scripts set the API, and etcd up to 3.5 wants it or takes it without a word.
-            let is_api = name == "ETCDCTL_API" && value == "3";
-            if !is_watch && !is_api {
+            // Most scripts set `ETCDCTL_API=3`, which upstream requires or silently accepts in
+            // versions up to 3.5.
+            let is_api_v3 = name == "ETCDCTL_API" && value == "3";
+            if !is_watch_variable && !is_api_v3 {
                 let variable = format!("{name}={}", value.display());
-                log("warn", "unrecognized environment variable", &variable);
+                log_variable_problem("warn", "unrecognized environment variable", &variable);
             }
             continue;
         };
-        if is_given(matches, flag.get_id().as_str()) {
-            // etcdctl prints this as a log line, not as an error.
-            log("fatal", CONFLICT, name);
+
+        if is_set_explicitly(matches, flag.get_id().as_str()) {
+            // Upstream prints this as a log line, not as an error.
+            log_variable_problem("fatal", CONFLICT_MESSAGE, name);
             return Err(Failure::error(""));
         }
         if !value.is_empty() {
-            all.extend(argument(flag, &value));
+            combined_args.extend(build_flag_arg(flag, &value));
         }
     }
-    all.extend_from_slice(args);
-    let (mut line, matches) = parse_with_matches::<Etcdctl>(&all)?;
-    if line.global.kubeadm {
-        kubeadm::use_member(&mut line.global, is_given(&matches, "endpoints"));
+
+    combined_args.extend_from_slice(args);
+    let (mut cli, matches) = parse_with_matches::<Etcdctl>(&combined_args)?;
+    if cli.global.kubeadm {
+        kubeadm::use_member(&mut cli.global, is_set_explicitly(&matches, "endpoints"));
     }
-    if let Command::Archive(command) = &mut line.command {
+    if let Command::Archive(command) = &mut cli.command {
         command.allow_missing_url();
-        command
-            .source_mut()
-            .filter(|_| line.global.kubeadm)
-            .map_or(Ok(()), kubeadm::use_archive)?;
+        if cli.global.kubeadm
+            && let Some(source) = command.source_mut()
+        {
+            kubeadm::use_archive(source)?;
+        }
     }
-    if line.global.debug {
-        program.get_arguments().for_each(|flag| print_flag(flag, &matches));
+
+    if cli.global.debug {
+        for flag in root_command.get_arguments() {
+            print_flag(flag, &matches);
+        }
     }
-    Ok((line, is_given(&matches, "command_timeout")))
+    Ok((cli, is_set_explicitly(&matches, "command_timeout")))
 }
 
-/// Returns the argument that sets a flag. As in etcdctl, an invalid value is no error, and makes a
-/// switch false.
-fn argument(flag: &Arg, value: &OsStr) -> Option<OsString> {
-    let name = format!("--{}=", flag.get_long().unwrap_or_default());
-    let arg = OsString::from_iter([name.as_ref(), value]);
+/// Builds the `--flag=value` argument for an environment variable. As upstream does, this
+/// tolerates an invalid value: a boolean flag becomes false, and any other flag is left unset.
+fn build_flag_arg(flag: &Arg, value: &OsStr) -> Option<OsString> {
+    let flag_prefix = format!("--{}=", flag.get_long().unwrap_or_default());
+    let arg = OsString::from_iter([flag_prefix.as_ref(), value]);
+    // Validate the value with `endpoint health`, which accepts the global flags and `--cluster`.
     if parse::<Etcdctl>(&["endpoint".into(), "health".into(), arg.clone()]).is_ok() {
         return Some(arg);
     }
-    log("warn", "invalid value in environment variable", &variable(flag));
-    (!flag.get_action().takes_values()).then(|| format!("{name}false").into())
+
+    log_variable_problem("warn", "invalid value in environment variable", &env_var_name(flag));
+    if flag.get_action().takes_values() { None } else { Some(format!("{flag_prefix}false").into()) }
 }
 
-fn is_given(matches: &ArgMatches, id: &str) -> bool {
+fn is_set_explicitly(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
-fn variable(flag: &Arg) -> String {
+fn env_var_name(flag: &Arg) -> String {
     format!("ETCDCTL_{}", flag.get_id().as_str().to_uppercase())
 }
 
-fn log(level: &str, message: &str, variable: &str) {
+fn log_variable_problem(level: &str, message: &str, variable: &str) {
     let message = json!(message);
     let variable = json!(variable);
     print_error(&format!(
@@ -106,11 +117,11 @@ fn log(level: &str, message: &str, variable: &str) {
     ));
 }
 
-/// Prints a flag for `--debug`, without secrets.
+/// Prints the value of a flag for `--debug`, redacting credentials.
 fn print_flag(flag: &Arg, matches: &ArgMatches) {
     let id = flag.get_id().as_str();
     let values = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
     let value = values.collect::<Vec<_>>().join(",");
     let is_secret = matches!(id, "user" | "password" | "auth_jwt_token") && !value.is_empty();
-    print_error(&format!("{}={}", variable(flag), if is_secret { "..." } else { &value }));
+    print_error(&format!("{}={}", env_var_name(flag), if is_secret { "..." } else { &value }));
 }

@@ -9,26 +9,34 @@ use mainstay_cli::quote::quote;
 
 pub(crate) use mainstay_cli::number::parse_int;
 
-/// Any server or other error.
+/// Exit code for server errors, and for any error without a more specific code.
+// RENAME ERROR=EXIT_ERROR
 pub(crate) const ERROR: u8 = 1;
-/// No connection.
+/// Exit code for a failure to connect.
+// RENAME BAD_CONNECTION=EXIT_BAD_CONNECTION
 pub(crate) const BAD_CONNECTION: u8 = 2;
-/// Input that cannot be read.
+/// Exit code for unreadable or malformed input.
+// RENAME INVALID_INPUT=EXIT_INVALID_INPUT
 pub(crate) const INVALID_INPUT: u8 = 3;
-/// A value or form that is not supported.
+/// Exit code for an unsupported flag value or output format.
+// RENAME BAD_FEATURE=EXIT_BAD_FEATURE
 pub(crate) const BAD_FEATURE: u8 = 4;
-/// Ended from outside.
+/// Exit code for an interrupted operation, such as a canceled watch or a failed download.
+// RENAME INTERRUPTED=EXIT_INTERRUPTED
 pub(crate) const INTERRUPTED: u8 = 5;
-/// Wrong arguments.
+/// Exit code for invalid arguments.
+// RENAME BAD_ARGS=EXIT_BAD_ARGS
 pub(crate) const BAD_ARGS: u8 = 128;
 
-/// Error that ends the program with a code other than 0.
+/// An error that makes etcdctl exit with a non-zero code.
 #[derive(Debug)]
+// RENAME Failure=EtcdctlError
 pub(crate) struct Failure {
+    // RENAME code=exit_code
     pub(crate) code: u8,
-    /// Text behind `Error: `; nothing is printed when it is empty.
+    /// The message printed after `Error: `. If it is empty, the whole line is omitted.
     pub(crate) message: String,
-    /// Text that follows the message unchanged.
+    /// A usage hint, printed verbatim after the message.
     pub(crate) usage: String,
 }
 
@@ -37,6 +45,8 @@ impl Failure {
         Failure { code, message: message.into(), usage: String::new() }
     }
 
+    /// Creates an error with the general exit code, 1.
+    // RENAME error=general
     pub(crate) fn error(message: impl Into<String>) -> Failure {
         Failure::new(ERROR, message)
     }
@@ -47,15 +57,15 @@ impl Failure {
 }
 
 impl From<UsageError> for Failure {
-    fn from(line: UsageError) -> Failure {
-        Failure { code: ERROR, message: line.message, usage: line.usage }
+    fn from(error: UsageError) -> Failure {
+        Failure { code: ERROR, message: error.message, usage: error.usage }
     }
 }
 
 impl From<NoCommand> for Failure {
-    /// For a line that must run a command, so that a request for help is an error, too.
-    fn from(line: NoCommand) -> Failure {
-        match line {
+    /// Treats a help request as an error too, for contexts in which a command is required.
+    fn from(parse_error: NoCommand) -> Failure {
+        match parse_error {
             NoCommand::Usage(error) => error.into(),
             NoCommand::Help(usage) => Failure { usage, ..Failure::error("pflag: help requested") },
         }
@@ -69,20 +79,21 @@ impl From<NumberError> for Failure {
 }
 
 impl From<tonic::Status> for Failure {
-    /// Go's client turns known texts into plain errors. Others are printed with gRPC's code.
+    /// Formats the status like the Go client, and uses the general exit code.
     fn from(status: tonic::Status) -> Failure {
         Failure::error(status_text(&status))
     }
 }
 
-/// Returns an argument as text, for fields that gRPC sends as UTF-8.
+/// Converts an argument to `&str` for a protobuf string field. Fails if it is not valid UTF-8.
+// RENAME text=require_utf8
 pub(crate) fn text(arg: &OsStr) -> Result<&str, Failure> {
     arg.to_str()
         .ok_or_else(|| Failure::bad_args(format!("{} is not valid UTF-8", quote(arg.as_bytes()))))
 }
 
-/// Texts of etcd that Go's client does not know and prints with their code.
-const UNKNOWN_TO_GO_CLIENT: &[&str] = &[
+/// Server error messages that the Go client does not recognize, and so prints with the gRPC code.
+const MESSAGES_UNKNOWN_TO_GO_CLIENT: &[&str] = &[
     "etcdserver: invalid client api version",
     "etcdserver: watch canceled",
     "etcdserver: permission not given",
@@ -93,19 +104,22 @@ const UNKNOWN_TO_GO_CLIENT: &[&str] = &[
     "etcdserver: unknown method",
 ];
 
-/// Formats a status as Go's client prints it.
+/// Formats a status like the Go client, which omits the gRPC code for errors that it recognizes.
+// RENAME status_text=format_grpc_status
 pub(crate) fn status_text(status: &tonic::Status) -> String {
     use tonic::Code;
+
     let message = status.message();
     if status.code() == Code::DeadlineExceeded && !message.starts_with("etcdserver") {
         return "context deadline exceeded".to_owned();
     }
-    if message.starts_with("etcdserver:") && !UNKNOWN_TO_GO_CLIENT.contains(&message) {
+    if message.starts_with("etcdserver:") && !MESSAGES_UNKNOWN_TO_GO_CLIENT.contains(&message) {
         return message.to_owned();
     }
-    // Mainstay's own texts are complete without gRPC's code.
+    // Mainstay's own messages are self-explanatory without the gRPC code.
     if message.starts_with("mainstay:") {
         return message.to_owned();
     }
+
     format!("rpc error: code = {:?} desc = {message}", status.code())
 }

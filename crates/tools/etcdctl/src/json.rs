@@ -1,62 +1,79 @@
-//! JSON of etcd's responses, as `encoding/json` writes Go's structs.
+//! Converts responses to the JSON that upstream etcdctl prints.
 //!
-//! Most are the generated structs of protobuf, which [`message`] covers. Go's client has structs of
-//! its own for watches and leases.
+//! Upstream serializes most responses from generated protobuf structs, which [`message`] imitates.
+//! For watches and leases, the Go client has its own structs with different field names.
 
 use mainstay_cli::json::{Json, Object, message_fields};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::prost::Name;
 
-/// Converts a message: fields have the names of the `.proto` file, and zero values are left out.
+/// Converts a protobuf message, using the `.proto` field names and omitting zero values.
+// RENAME message=from_message
 pub(crate) fn message<M: Name>(message: &M) -> Json {
     message_fields(message, false).end()
 }
 
-/// Converts a response about members.
-pub(crate) fn members<M: Name>(message: &M, hex: bool) -> Json {
-    message_fields(message, hex).end()
+/// Converts a membership response, optionally with cluster and member IDs in hexadecimal.
+// RENAME members=from_member_response
+pub(crate) fn members<M: Name>(message: &M, use_hex_ids: bool) -> Json {
+    message_fields(message, use_hex_ids).end()
 }
 
-/// Converts the response of one of several endpoints, which gets the field `name`.
-pub(crate) fn of_endpoint(endpoint: &str, name: &str, response: &impl Name) -> Json {
-    Object::default().text("Endpoint", endpoint).with(name, message(response)).end()
+/// Builds an object that contains the endpoint, and its response under `field_name`.
+// RENAME of_endpoint=from_endpoint_response
+pub(crate) fn of_endpoint(endpoint: &str, field_name: &str, response: &impl Name) -> Json {
+    Object::default().text("Endpoint", endpoint).with(field_name, message(response)).end()
 }
 
-/// Begins an object with the fields of a header.
+/// Starts a JSON object with the fields of the response header inlined.
+// RENAME header=header_fields
 fn header(header: Option<pb::ResponseHeader>) -> Object {
     message_fields(&header.unwrap_or_default(), false)
 }
 
-pub(crate) fn watch(r: &pb::WatchResponse) -> Json {
+// RENAME watch=from_watch_response
+pub(crate) fn watch(response: &pb::WatchResponse) -> Json {
     Object::default()
-        .with("Header", header(r.header).end())
-        .with("Events", Json::List(r.events.iter().map(message).collect()))
-        .number("CompactRevision", r.compact_revision)
-        .with("Canceled", Json::Bool(r.canceled))
-        .with("Created", Json::Bool(r.created))
-        .text("CancelReason", &r.cancel_reason)
+        .with("Header", header(response.header).end())
+        .with("Events", Json::List(response.events.iter().map(message).collect()))
+        .number("CompactRevision", response.compact_revision)
+        .with("Canceled", Json::Bool(response.canceled))
+        .with("Created", Json::Bool(response.created))
+        .text("CancelReason", &response.cancel_reason)
         .end()
 }
 
-pub(crate) fn grant(r: &pb::LeaseGrantResponse) -> Json {
-    header(r.header).number("ID", r.id).number("TTL", r.ttl).text("Error", &r.error).end()
+// RENAME grant=from_lease_grant_response
+pub(crate) fn grant(response: &pb::LeaseGrantResponse) -> Json {
+    header(response.header)
+        .number("ID", response.id)
+        .number("TTL", response.ttl)
+        .text("Error", &response.error)
+        .end()
 }
 
-pub(crate) fn keep_alive(r: &pb::LeaseKeepAliveResponse) -> Json {
-    header(r.header).number("ID", r.id).number("TTL", r.ttl).end()
+// RENAME keep_alive=from_keep_alive_response
+pub(crate) fn keep_alive(response: &pb::LeaseKeepAliveResponse) -> Json {
+    header(response.header).number("ID", response.id).number("TTL", response.ttl).end()
 }
 
-pub(crate) fn time_to_live(r: &pb::LeaseTimeToLiveResponse) -> Json {
-    let keys: Vec<Json> = r.keys.iter().map(|key| Json::bytes(key)).collect();
-    header(r.header)
-        .number("id", r.id)
-        .number("ttl", r.ttl)
-        .number("granted-ttl", r.granted_ttl)
+// RENAME time_to_live=from_time_to_live_response
+pub(crate) fn time_to_live(response: &pb::LeaseTimeToLiveResponse) -> Json {
+    let keys: Vec<Json> = response.keys.iter().map(|key| Json::bytes(key)).collect();
+    header(response.header)
+        .number("id", response.id)
+        .number("ttl", response.ttl)
+        .number("granted-ttl", response.granted_ttl)
         .with("keys", if keys.is_empty() { Json::Null } else { Json::List(keys) })
         .end()
 }
 
-pub(crate) fn leases(r: &pb::LeaseLeasesResponse) -> Json {
-    let leases = r.leases.iter().map(|l| Object::default().number("id", l.id).end()).collect();
-    header(r.header).with("leases", Json::List(leases)).end()
+// RENAME leases=from_lease_list_response
+pub(crate) fn leases(response: &pb::LeaseLeasesResponse) -> Json {
+    let leases = response
+        .leases
+        .iter()
+        .map(|lease| Object::default().number("id", lease.id).end())
+        .collect();
+    header(response.header).with("leases", Json::List(leases)).end()
 }

@@ -1,4 +1,4 @@
-//! What `--kubeadm` stands for. A flag that is given wins.
+//! The defaults that `--kubeadm` provides. Explicit flags take precedence over them.
 
 use std::path::{Path, PathBuf};
 
@@ -8,69 +8,89 @@ use serde_json::Value;
 
 use crate::error::Failure;
 
+// RENAME MANIFEST=MANIFEST_PATH
 pub(crate) const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
-const PKI: &str = "/etc/kubernetes/pki/etcd";
+const PKI_DIR: &str = "/etc/kubernetes/pki/etcd";
 
 /// Fills in the endpoint and the certificates of this host's member.
+// RENAME use_member=apply_connection_defaults
 pub(crate) fn use_member(flags: &mut Global, has_endpoints: bool) {
     if !has_endpoints {
         flags.endpoints = vec!["https://127.0.0.1:2379".to_owned()];
     }
-    let file = |name: &str| Some(Path::new(PKI).join(name));
-    flags.cacert = flags.cacert.take().or_else(|| file("ca.crt"));
+
+    let pki_path = |name: &str| Some(Path::new(PKI_DIR).join(name));
+    flags.cacert = flags.cacert.take().or_else(|| pki_path("ca.crt"));
     if flags.cert.is_none() && flags.key.is_none() {
-        (flags.cert, flags.key) = (file("healthcheck-client.crt"), file("healthcheck-client.key"));
+        flags.cert = pki_path("healthcheck-client.crt");
+        flags.key = pki_path("healthcheck-client.key");
     }
 }
 
-/// Fills in the archive of this host's member, with its settings and keys.
+/// Fills in the archive URL, configuration file and key file from the static pod manifest.
+// RENAME use_archive=apply_archive_defaults
 pub(crate) fn use_archive(source: &mut Source) -> Result<(), Failure> {
-    // A snapshot file has keys of its own, or none.
+    // The archive's encryption keys do not apply to a snapshot file.
     if source.url.as_ref().is_some_and(|url| Path::new(url).is_file()) {
         return Ok(());
     }
-    let text = std::fs::read_to_string(MANIFEST).unwrap_or_default();
-    let pod: Value = serde_saphyr::from_str(&text).unwrap_or_default();
-    fill_in(source, &pod["spec"]);
+
+    let manifest = std::fs::read_to_string(MANIFEST).unwrap_or_default();
+    let pod: Value = serde_saphyr::from_str(&manifest).unwrap_or_default();
+    apply_pod_archive_flags(source, &pod["spec"]);
     if pod.is_null() {
-        // A restore moves the manifest away. These are the names of docs/kubeadm.md.
-        let usual = |name| Some(Path::new(PKI).join(name)).filter(|path| path.exists());
-        source.archive_config = source.archive_config.take().or_else(|| usual("archive.env"));
-        source.archive_keys = source.archive_keys.take().or_else(|| usual("archive-keys.yaml"));
+        // The manifest is moved away during a restore, so try the paths from docs/kubeadm.md.
+        let find_pki_file = |name| Some(Path::new(PKI_DIR).join(name)).filter(|path| path.exists());
+        source.archive_config =
+            source.archive_config.take().or_else(|| find_pki_file("archive.env"));
+        source.archive_keys =
+            source.archive_keys.take().or_else(|| find_pki_file("archive-keys.yaml"));
     }
-    let why =
-        format!("{MANIFEST} cannot be read or does not contain --archive-url: specify the URL");
-    source.url.as_ref().map(drop).ok_or_else(|| Failure::bad_args(why))
+
+    if source.url.is_none() {
+        return Err(Failure::bad_args(format!(
+            "{MANIFEST} cannot be read or does not contain --archive-url: specify the URL"
+        )));
+    }
+    Ok(())
 }
 
-fn fill_in(source: &mut Source, spec: &Value) {
-    let container = &spec["containers"][0];
-    let flag = |name: &str| {
-        let words = items(&container["command"]).chain(items(&container["args"]));
-        words.filter_map(|word| word.as_str()?.strip_prefix(name)?.strip_prefix('=')).next_back()
+fn apply_pod_archive_flags(source: &mut Source, pod_spec: &Value) {
+    let container = &pod_spec["containers"][0];
+    let find_flag_value = |name: &str| {
+        let args = items(&container["command"]).chain(items(&container["args"]));
+        args.filter_map(|arg| arg.as_str()?.strip_prefix(name)?.strip_prefix('=')).next_back()
     };
-    let on_host = |path: &str| path_on_host(spec, Path::new(path));
-    let url = flag("--archive-url").map(|url| match url.strip_prefix("file://") {
-        Some(path) => format!("file://{}", on_host(path).display()),
+    let to_host_path = |path: &str| path_on_host(pod_spec, Path::new(path));
+
+    let url = find_flag_value("--archive-url").map(|url| match url.strip_prefix("file://") {
+        Some(path) => format!("file://{}", to_host_path(path).display()),
         None => url.to_owned(),
     });
     source.url = source.url.take().or(url);
-    source.archive_config = source.archive_config.take().or(flag("--archive-config").map(on_host));
-    source.archive_keys = source.archive_keys.take().or(flag("--archive-keys").map(on_host));
+    source.archive_config =
+        source.archive_config.take().or(find_flag_value("--archive-config").map(to_host_path));
+    source.archive_keys =
+        source.archive_keys.take().or(find_flag_value("--archive-keys").map(to_host_path));
 }
 
-/// Returns where the host has a file of a pod's first container.
-pub(crate) fn path_on_host(spec: &Value, path: &Path) -> PathBuf {
-    let through = |mount: &Value| {
-        let below = path.strip_prefix(mount["mountPath"].as_str()?).ok()?;
-        let volume = items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
-        let host = Path::new(volume["hostPath"]["path"].as_str()?);
-        Some((below.iter().count(), host.iter().chain(below).collect()))
+/// Maps a path in the pod's first container to the host, using the most specific `hostPath`
+/// mount. Returns the path unchanged if no such mount contains it.
+pub(crate) fn path_on_host(pod_spec: &Value, path: &Path) -> PathBuf {
+    let resolve_in_mount = |mount: &Value| {
+        let relative_path = path.strip_prefix(mount["mountPath"].as_str()?).ok()?;
+        let volume = items(&pod_spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
+        let host_dir = Path::new(volume["hostPath"]["path"].as_str()?);
+        Some((relative_path.iter().count(), host_dir.iter().chain(relative_path).collect()))
     };
-    let nearest = items(&spec["containers"][0]["volumeMounts"]).filter_map(through).min();
-    nearest.map_or_else(|| path.into(), |(_, path)| path)
+
+    let best_match =
+        items(&pod_spec["containers"][0]["volumeMounts"]).filter_map(resolve_in_mount).min();
+    best_match.map_or_else(|| path.into(), |(_, path)| path)
 }
 
+/// Iterates over the elements of a JSON array. Any other value is treated as empty.
+// RENAME items=array_items
 pub(crate) fn items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
@@ -80,8 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_the_container_become_those_of_the_host() {
-        let spec = serde_json::json!({
+    fn archive_flags_in_pod_spec_are_mapped_to_host_paths() {
+        let pod_spec = serde_json::json!({
             "containers": [{
                 "command": ["etcd", "--archive-url=file:///archive/a", "--archive-keys=/keys.yaml"],
                 "volumeMounts": [{"name": "archive", "mountPath": "/archive"}],
@@ -90,8 +110,10 @@ mod tests {
         });
         let mut source =
             Source { url: None, archive_config: None, archive_keys: None, timeline: None };
-        fill_in(&mut source, &spec);
+
+        apply_pod_archive_flags(&mut source, &pod_spec);
         assert_eq!(source.url.unwrap(), "file:///mnt/nfs/a");
-        assert_eq!((source.archive_keys, source.archive_config), (Some("/keys.yaml".into()), None));
+        assert_eq!(source.archive_keys, Some("/keys.yaml".into()));
+        assert_eq!(source.archive_config, None);
     }
 }

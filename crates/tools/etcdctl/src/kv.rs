@@ -1,9 +1,11 @@
-//! Commands `get`, `put`, `del` and `compaction`.
+//! The `get`, `put`, `del` and `compaction` commands.
 
 use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use bytes::Bytes;
+use mainstay_cli::etcdctl::{Compaction, Del, Get, KeyRange, Put};
+use mainstay_cli::quote::quote;
 use mainstay_env_os::Blocking;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::prefix_end;
@@ -12,105 +14,111 @@ use pb::range_request::{SortOrder, SortTarget};
 use crate::error::{BAD_FEATURE, Failure, parse_int, text};
 use crate::output::{OutputFormat, Printer, print_error, print_line};
 use crate::session::Session;
-use mainstay_cli::etcdctl::{Compaction, Del, Get, KeyRange, Put};
-use mainstay_cli::quote::quote;
 
-pub(crate) async fn get(session: &Session, line: &Get) -> Result<(), Failure> {
-    let request = range_request(line)?;
-    if line.print_value_only && session.printer.format != OutputFormat::Simple {
+pub(crate) async fn run_get(session: &Session, args: &Get) -> Result<(), Failure> {
+    let request = build_range_request(args)?;
+    if args.print_value_only && session.printer.format != OutputFormat::Simple {
         return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    if line.count_only && session.printer.format != OutputFormat::Fields {
+    if args.count_only && session.printer.format != OutputFormat::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
+
     let client = session.client().await?;
-    let answer = if line.stream {
-        stream(session, &client, request).await?
+    let response = if args.stream {
+        fetch_range_stream(session, &client, request).await?
     } else {
         session.with_command_timeout(client.kv().range(request)).await?.into_inner()
     };
-    Printer { value_only: line.print_value_only, ..session.printer }.get(&answer)
+
+    Printer { value_only: args.print_value_only, ..session.printer }.print_get(&response)
 }
 
-async fn stream(
+/// Reads a range with the streaming RPC, and merges the chunks into a single response.
+async fn fetch_range_stream(
     session: &Session,
     client: &mainstay_client::Client,
     request: pb::RangeRequest,
 ) -> Result<pb::RangeResponse, Failure> {
     session
         .with_command_timeout(async {
-            let mut kv = client.kv();
-            let mut pieces = kv.range_stream(request).await?.into_inner();
-            let mut whole = pb::RangeResponse::default();
-            while let Some(piece) = pieces.message().await? {
-                let Some(piece) = piece.range_response else { continue };
-                whole.kvs.extend(piece.kvs);
-                whole.header = piece.header.or(whole.header);
-                whole.more |= piece.more;
-                whole.count = whole.count.max(piece.count);
+            let mut kv_client = client.kv();
+            let mut chunks = kv_client.range_stream(request).await?.into_inner();
+            let mut merged_response = pb::RangeResponse::default();
+            while let Some(chunk) = chunks.message().await? {
+                let Some(chunk) = chunk.range_response else { continue };
+                merged_response.kvs.extend(chunk.kvs);
+                merged_response.header = chunk.header.or(merged_response.header);
+                merged_response.more |= chunk.more;
+                merged_response.count = merged_response.count.max(chunk.count);
             }
-            Ok(whole)
+            Ok(merged_response)
         })
         .await
 }
 
-/// Builds the request of a `get` line, also for one inside a transaction.
-pub(crate) fn range_request(line: &Get) -> Result<pb::RangeRequest, Failure> {
-    let (key, range_end) = key_range("get", &line.range)?;
-    if line.keys_only && line.count_only {
+/// Builds the request for a `get` command, either standalone or inside a transaction.
+pub(crate) fn build_range_request(args: &Get) -> Result<pb::RangeRequest, Failure> {
+    let (key, range_end) = parse_key_range("get", &args.range)?;
+    if args.keys_only && args.count_only {
         return Err(Failure::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
-    let serializable = match line.consistency.as_str() {
+    let is_serializable = match args.consistency.as_str() {
         "l" => false,
         "s" => true,
         other => {
             return Err(Failure::new(BAD_FEATURE, format!("unknown consistency flag {other:?}")));
         }
     };
+
     let mut request = pb::RangeRequest {
         key,
         range_end,
-        limit: line.limit,
-        revision: line.rev,
-        serializable,
-        keys_only: line.keys_only,
-        count_only: line.count_only,
-        min_create_revision: line.min_create_rev,
-        max_create_revision: line.max_create_rev,
-        min_mod_revision: line.min_mod_rev,
-        max_mod_revision: line.max_mod_rev,
+        limit: args.limit,
+        revision: args.rev,
+        serializable: is_serializable,
+        keys_only: args.keys_only,
+        count_only: args.count_only,
+        min_create_revision: args.min_create_rev,
+        max_create_revision: args.max_create_rev,
+        min_mod_revision: args.min_mod_rev,
+        max_mod_revision: args.max_mod_rev,
         ..Default::default()
     };
-    set_sort(line, &mut request)?;
-    let beyond = |what: &str, min: i64, max: i64| {
-        let message = format!("getMin{what}Rev(={min}) > getMax{what}Rev(={max})");
+    apply_sort_flags(args, &mut request)?;
+
+    let check_revision_bounds = |revision_kind: &str, min: i64, max: i64| {
+        let message =
+            format!("getMin{revision_kind}Rev(={min}) > getMax{revision_kind}Rev(={max})");
         if max > 0 && min > max { Err(Failure::new(BAD_FEATURE, message)) } else { Ok(()) }
     };
-    beyond("Create", request.min_create_revision, request.max_create_revision)?;
-    beyond("Mod", request.min_mod_revision, request.max_mod_revision)?;
+    check_revision_bounds("Create", request.min_create_revision, request.max_create_revision)?;
+    check_revision_bounds("Mod", request.min_mod_revision, request.max_mod_revision)?;
     Ok(request)
 }
 
-fn set_sort(line: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
-    let order = line.order.as_str();
-    let target = line.sort_by.as_str();
-    let order = match order.to_uppercase().as_str() {
+fn apply_sort_flags(args: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
+    let order_name = args.order.as_str();
+    let order = match order_name.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort order {order}"))),
+        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort order {order_name}"))),
     };
-    let target = match target.to_uppercase().as_str() {
+
+    let target_name = args.sort_by.as_str();
+    let target = match target_name.to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort target {target}"))),
+        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort target {target_name}"))),
     };
-    // Go's client requests no sort when the order would be that of the keys.
+
+    // Ascending key order is the default, so the Go client does not request a sort for it.
     let order = match (target, order) {
         (SortTarget::Key, SortOrder::Ascend) => SortOrder::None,
         (_, order) => order,
@@ -121,63 +129,71 @@ fn set_sort(line: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
 }
 
 /// Returns the key and the range end that the arguments and `--prefix` or `--from-key` describe.
-fn key_range(command: &str, line: &KeyRange) -> Result<(Bytes, Bytes), Failure> {
-    let end = line.args.get(1);
-    // `get` ignores more than two arguments. In `del` they may be a mistake.
-    let most = if command == "del" { 2 } else { usize::MAX };
-    let Some(key) = line.args.first().filter(|_| line.args.len() <= most) else {
+fn parse_key_range(command: &str, args: &KeyRange) -> Result<(Bytes, Bytes), Failure> {
+    let range_end = args.args.get(1);
+    // `get` ignores extra arguments. `del` rejects them, because they may be a mistake.
+    let max_args = if command == "del" { 2 } else { usize::MAX };
+    let Some(key) = args.args.first().filter(|_| args.args.len() <= max_args) else {
         return Err(Failure::bad_args(format!(
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
     };
-    let prefix = line.prefix;
-    let from_key = line.from_key;
-    if prefix && from_key {
+
+    let is_prefix = args.prefix;
+    let is_from_key = args.from_key;
+    if is_prefix && is_from_key {
         return Err(Failure::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
         ));
     }
-    if end.is_some() && (prefix || from_key) {
+    if range_end.is_some() && (is_prefix || is_from_key) {
         return Err(Failure::bad_args(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ));
     }
+
     let key_bytes = Bytes::copy_from_slice(key.as_bytes());
-    let zero = || Bytes::from_static(&[0]);
-    Ok(match (prefix, from_key) {
-        (true, _) if key.is_empty() => (zero(), zero()),
+    let nul_key = || Bytes::from_static(&[0]);
+    Ok(match (is_prefix, is_from_key) {
+        (true, _) if key.is_empty() => (nul_key(), nul_key()),
         (true, _) => (key_bytes, prefix_end(key.as_bytes())),
-        (_, true) if key.is_empty() => (zero(), zero()),
-        (_, true) => (key_bytes, zero()),
-        _ => (key_bytes, end.map(|e| Bytes::copy_from_slice(e.as_bytes())).unwrap_or_default()),
+        (_, true) if key.is_empty() => (nul_key(), nul_key()),
+        (_, true) => (key_bytes, nul_key()),
+        _ => (
+            key_bytes,
+            range_end.map(|arg| Bytes::copy_from_slice(arg.as_bytes())).unwrap_or_default(),
+        ),
     })
 }
 
-pub(crate) async fn put(session: &Session, line: &Put) -> Result<(), Failure> {
-    let request = put_request(line, &mut || {
+pub(crate) async fn run_put(session: &Session, args: &Put) -> Result<(), Failure> {
+    let mut read_stdin = || {
         let mut value = Vec::new();
         Blocking(std::io::stdin())
             .read_to_end(&mut value)
-            .map_err(|e| Failure::error(e.to_string()))?;
+            .map_err(|error| Failure::error(error.to_string()))?;
         Ok(value)
-    })?;
+    };
+    let request = build_put_request(args, &mut read_stdin)?;
+
     let client = session.client().await?;
-    let answer = session.with_command_timeout(client.kv().put(request)).await?.into_inner();
-    session.printer.put(&answer)
+    let response = session.with_command_timeout(client.kv().put(request)).await?.into_inner();
+    session.printer.print_put(&response)
 }
 
-/// Builds the request of a `put` line. `input` provides the value when the line has none.
-pub(crate) fn put_request(
-    line: &Put,
-    input: &mut dyn FnMut() -> Result<Vec<u8>, Failure>,
+/// Builds the request for a `put` command. Calls `read_value` if there is no value argument.
+pub(crate) fn build_put_request(
+    args: &Put,
+    read_value: &mut dyn FnMut() -> Result<Vec<u8>, Failure>,
 ) -> Result<pb::PutRequest, Failure> {
-    let mut words = line.args.iter();
-    let needs =
+    let mut positional_args = args.args.iter();
+    let usage_error =
         || Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments");
-    let Some(key) = words.next() else { return Err(needs()) };
-    let ignore_value = line.ignore_value;
-    // Like etcdctl, ignore further arguments.
-    let value = match (words.next(), ignore_value) {
+    let Some(key) = positional_args.next() else { return Err(usage_error()) };
+    let ignore_value = args.ignore_value;
+
+    // Extra arguments are ignored, as they are upstream.
+    let value = match (positional_args.next(), ignore_value) {
         (Some(_), true) => {
             return Err(Failure::bad_args(
                 "put command needs only 1 argument when 'ignore-value' is set",
@@ -185,28 +201,31 @@ pub(crate) fn put_request(
         }
         (None, true) => Vec::new(),
         (Some(value), false) => value.clone().into_vec(),
-        (None, false) => input().ok().filter(|value| !value.is_empty()).ok_or_else(needs)?,
+        (None, false) => {
+            read_value().ok().filter(|value| !value.is_empty()).ok_or_else(usage_error)?
+        }
     };
+
     Ok(pb::PutRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::from(value),
-        lease: lease_id(line.lease.as_str())?,
-        prev_kv: line.prev_kv,
+        lease: parse_lease_id(args.lease.as_str())?,
+        prev_kv: args.prev_kv,
         ignore_value,
-        ignore_lease: line.ignore_lease,
+        ignore_lease: args.ignore_lease,
     })
 }
 
-/// Parses a lease id in hexadecimal.
-pub(crate) fn lease_id(text: &str) -> Result<i64, Failure> {
+/// Parses a hexadecimal lease ID.
+pub(crate) fn parse_lease_id(text: &str) -> Result<i64, Failure> {
     parse_int(text, 16)
-        .map_err(|e| Failure::bad_args(format!("bad lease ID ({e}), expecting ID in Hex")))
+        .map_err(|error| Failure::bad_args(format!("bad lease ID ({error}), expecting ID in Hex")))
 }
 
-pub(crate) async fn del(session: &Session, line: &Del) -> Result<(), Failure> {
-    let request = delete_request(line)?;
-    if let [key, end] = line.keys.args.as_slice()
-        && !line.range
+pub(crate) async fn run_del(session: &Session, args: &Del) -> Result<(), Failure> {
+    let request = build_delete_request(args)?;
+    if let [key, end] = args.keys.args.as_slice()
+        && !args.range
     {
         print_error(&format!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay.",
@@ -215,27 +234,30 @@ pub(crate) async fn del(session: &Session, line: &Del) -> Result<(), Failure> {
         ));
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     }
+
     let client = session.client().await?;
-    let answer =
+    let response =
         session.with_command_timeout(client.kv().delete_range(request)).await?.into_inner();
-    session.printer.del(&answer)
+    session.printer.print_del(&response)
 }
 
-/// Builds the request of a `del` line.
-pub(crate) fn delete_request(line: &Del) -> Result<pb::DeleteRangeRequest, Failure> {
-    let (key, range_end) = key_range("del", &line.keys)?;
-    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: line.prev_kv })
+/// Builds the request for a `del` command, either standalone or inside a transaction.
+pub(crate) fn build_delete_request(args: &Del) -> Result<pb::DeleteRangeRequest, Failure> {
+    let (key, range_end) = parse_key_range("del", &args.keys)?;
+    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
 }
 
-pub(crate) async fn compaction(session: &Session, line: &Compaction) -> Result<(), Failure> {
-    let [revision] = line.args.as_slice() else {
+pub(crate) async fn run_compaction(session: &Session, args: &Compaction) -> Result<(), Failure> {
+    let [revision] = args.args.as_slice() else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
     let revision = parse_int(text(revision)?, 10)?;
-    let request = pb::CompactionRequest { revision, physical: line.physical };
+
+    let request = pb::CompactionRequest { revision, physical: args.physical };
     let client = session.client().await?;
     session.with_command_timeout(client.kv().compact(request)).await?;
-    // etcdctl prints this line in every form of output.
+
+    // Upstream prints this line regardless of the output format.
     print_line(&format!("compacted revision {revision}"));
     Ok(())
 }
@@ -246,40 +268,46 @@ mod tests {
 
     use super::*;
 
-    fn command(text: &str) -> Command {
-        let words: Vec<_> = text.split(' ').map(Into::into).collect();
-        mainstay_cli::args::parse::<Etcdctl>(&words).expect(text).command
+    fn parse_command(command_line: &str) -> Command {
+        let args: Vec<_> = command_line.split(' ').map(Into::into).collect();
+        mainstay_cli::args::parse::<Etcdctl>(&args).expect(command_line).command
     }
 
-    fn line(text: &str) -> Get {
-        let Command::Get(line) = command(text) else { panic!("{text}") };
-        line
+    fn parse_get(command_line: &str) -> Result<pb::RangeRequest, Failure> {
+        let Command::Get(args) = parse_command(command_line) else { panic!("{command_line}") };
+        build_range_request(&args)
+    }
+
+    fn parse_put_value(command_line: &str) -> Result<Bytes, Failure> {
+        let Command::Put(args) = parse_command(command_line) else { panic!("{command_line}") };
+        let mut read_stdin = || Ok(b"from input".to_vec());
+        build_put_request(&args, &mut read_stdin).map(|request| request.value)
     }
 
     #[test]
-    fn ranges_are_read_as_etcdctl_reads_them() {
-        let end = |text: &str| range_request(&line(text)).expect("a range").range_end;
-        assert_eq!(end("get a").as_ref(), b"");
-        assert_eq!(end("get a c").as_ref(), b"c");
-        assert_eq!(end("get a --prefix").as_ref(), b"b");
-        assert_eq!(end("get a --from-key").as_ref(), b"\0");
+    fn get_derives_range_end_from_args_and_flags() {
+        let parse_range_end =
+            |command_line: &str| parse_get(command_line).expect("valid get").range_end;
+        assert_eq!(parse_range_end("get a").as_ref(), b"");
+        assert_eq!(parse_range_end("get a c").as_ref(), b"c");
+        assert_eq!(parse_range_end("get a --prefix").as_ref(), b"b");
+        assert_eq!(parse_range_end("get a --from-key").as_ref(), b"\0");
         assert_eq!(prefix_end(b"a\xff").as_ref(), b"b");
         assert_eq!(prefix_end(b"\xff").as_ref(), b"\0");
-        assert!(range_request(&line("get a b --prefix")).is_err());
-        assert!(range_request(&line("get a --prefix --from-key")).is_err());
-        assert!(range_request(&line("get a --order sideways")).is_err());
     }
 
     #[test]
-    fn a_put_takes_its_value_from_the_line_or_from_input() {
-        let mut input = || Ok(b"from input".to_vec());
-        let value = |text: &str, input: &mut dyn FnMut() -> Result<Vec<u8>, Failure>| {
-            let Command::Put(line) = command(text) else { panic!("{text}") };
-            put_request(&line, input).map(|r| r.value)
-        };
-        assert_eq!(value("put a b", &mut input).expect("a put").as_ref(), b"b");
-        assert_eq!(value("put a", &mut input).expect("a put").as_ref(), b"from input");
-        assert_eq!(value("put a -- -b", &mut input).expect("a put").as_ref(), b"-b");
-        assert!(value("put a b --ignore-value", &mut input).is_err());
+    fn get_rejects_conflicting_or_invalid_flags() {
+        assert!(parse_get("get a b --prefix").is_err());
+        assert!(parse_get("get a --prefix --from-key").is_err());
+        assert!(parse_get("get a --order sideways").is_err());
+    }
+
+    #[test]
+    fn put_reads_value_from_argument_or_stdin() {
+        assert_eq!(parse_put_value("put a b").expect("valid put").as_ref(), b"b");
+        assert_eq!(parse_put_value("put a").expect("valid put").as_ref(), b"from input");
+        assert_eq!(parse_put_value("put a -- -b").expect("valid put").as_ref(), b"-b");
+        assert!(parse_put_value("put a b --ignore-value").is_err());
     }
 }

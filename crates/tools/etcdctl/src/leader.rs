@@ -1,66 +1,77 @@
-//! Commands `move-leader`, `downgrade` and `upgrade`.
+//! The `move-leader`, `downgrade` and `upgrade` commands.
 
+use mainstay_cli::etcdctl::{Downgrade, MemberId, TargetVersion};
+use mainstay_cli::number::parse_uint;
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use pb::downgrade_request::DowngradeAction;
 
 use crate::error::{Failure, text};
 use crate::session::Session;
-use mainstay_cli::etcdctl::{Downgrade, MemberId, TargetVersion};
-use mainstay_cli::number::parse_uint;
 
 /// Transfers leadership. One of the endpoints must be the leader's.
-pub(crate) async fn move_leader(session: &Session, line: &MemberId) -> Result<(), Failure> {
-    let [target] = line.args.as_slice() else {
+pub(crate) async fn run_move_leader(session: &Session, args: &MemberId) -> Result<(), Failure> {
+    let [target_id] = args.args.as_slice() else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     };
-    let target = parse_uint(text(target)?, 16).map_err(|e| Failure::bad_args(e.to_string()))?;
+    let target_id =
+        parse_uint(text(target_id)?, 16).map_err(|error| Failure::bad_args(error.to_string()))?;
+
     let endpoints = session.endpoints();
-    let mut failed = None;
+    let mut last_failure = None;
     for endpoint in &endpoints {
         let client = match session.connect(endpoint).await {
             Ok(client) => client,
             Err(failure) => {
-                failed = Some(failure);
+                last_failure = Some(failure);
                 continue;
             }
         };
+
         let mut maintenance = client.maintenance();
         let status =
             match session.with_command_timeout(maintenance.status(pb::StatusRequest {})).await {
                 Ok(status) => status.into_inner(),
                 Err(failure) => {
-                    failed = Some(failure);
+                    last_failure = Some(failure);
                     continue;
                 }
             };
-        let leader = status.leader;
-        if status.header.is_none_or(|header| header.member_id != leader) {
+        let leader_id = status.leader;
+        if status.header.is_none_or(|header| header.member_id != leader_id) {
             continue;
         }
-        let request = pb::MoveLeaderRequest { target_id: target };
-        let answer = session.with_command_timeout(maintenance.move_leader(request)).await?;
-        return session.printer.move_leader(leader, target, &answer.into_inner());
+
+        let request = pb::MoveLeaderRequest { target_id };
+        let response = session.with_command_timeout(maintenance.move_leader(request)).await?;
+        return session.printer.print_move_leader(leader_id, target_id, &response.into_inner());
     }
-    // An endpoint that did not answer may be the leader's, so its error comes first.
-    let given = endpoints.join(" ");
-    let none = Failure::bad_args(format!("no leader endpoint given at [{given}]"));
-    Err(failed.unwrap_or(none))
+
+    // An endpoint that did not respond may be the leader, so its error takes precedence.
+    let endpoint_list = endpoints.join(" ");
+    let no_leader_error =
+        Failure::bad_args(format!("no leader endpoint given at [{endpoint_list}]"));
+    Err(last_failure.unwrap_or(no_leader_error))
 }
 
-pub(crate) async fn downgrade(session: &Session, line: &Downgrade) -> Result<(), Failure> {
-    let (name, action, version) = match line {
-        Downgrade::Validate(line) => ("validate", DowngradeAction::Validate, target(line)?),
-        Downgrade::Enable(line) => ("enable", DowngradeAction::Enable, target(line)?),
-        Downgrade::Cancel => ("cancel", DowngradeAction::Cancel, ""),
+pub(crate) async fn run_downgrade(session: &Session, command: &Downgrade) -> Result<(), Failure> {
+    let (action_name, action) = match command {
+        Downgrade::Validate(_) => ("validate", DowngradeAction::Validate),
+        Downgrade::Enable(_) => ("enable", DowngradeAction::Enable),
+        Downgrade::Cancel => ("cancel", DowngradeAction::Cancel),
     };
+    let version = match command {
+        Downgrade::Validate(args) | Downgrade::Enable(args) => require_target_version(args)?,
+        Downgrade::Cancel => "",
+    };
+
     let client = session.client().await?;
     let request = pb::DowngradeRequest { action: action as i32, version: version.to_owned() };
-    let answer = session.with_command_timeout(client.maintenance().downgrade(request)).await?;
-    session.printer.downgrade(name, &answer.into_inner())
+    let response = session.with_command_timeout(client.maintenance().downgrade(request)).await?;
+    session.printer.print_downgrade(action_name, &response.into_inner())
 }
 
-fn target(line: &TargetVersion) -> Result<&str, Failure> {
-    match line.args.as_slice() {
+fn require_target_version(args: &TargetVersion) -> Result<&str, Failure> {
+    match args.args.as_slice() {
         [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
         [target] if target.is_empty() => Err(Failure::bad_args("target version not provided")),
         [target] => text(target),
@@ -68,22 +79,22 @@ fn target(line: &TargetVersion) -> Result<&str, Failure> {
     }
 }
 
-/// Shows the versions of the members and the cluster, and what prevents an upgrade.
-pub(crate) async fn upgrade_status(session: &Session) -> Result<(), Failure> {
+/// Prints the member and cluster versions, and anything that blocks an upgrade.
+pub(crate) async fn run_upgrade_status(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer = session.call(client.upgrade().status(mainstaypb::StatusRequest {})).await;
-    session.printer.upgrade(&answer.map_err(not_ours)?.into_inner())
+    let result = session.call(client.upgrade().status(mainstaypb::StatusRequest {})).await;
+    session.printer.print_upgrade_status(&result.map_err(explain_upgrade_error)?.into_inner())
 }
 
-/// Raises the cluster's version to the lowest of its members'.
-pub(crate) async fn upgrade_finalize(session: &Session) -> Result<(), Failure> {
+/// Raises the cluster version to the lowest version that any member runs.
+pub(crate) async fn run_upgrade_finalize(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer = session.call(client.upgrade().finalize(mainstaypb::FinalizeRequest {})).await;
-    session.printer.finalized(&answer.map_err(not_ours)?.into_inner())
+    let result = session.call(client.upgrade().finalize(mainstaypb::FinalizeRequest {})).await;
+    session.printer.print_upgrade_finalize(&result.map_err(explain_upgrade_error)?.into_inner())
 }
 
-/// Explains the error of an etcd member, which lacks these calls.
-fn not_ours(status: tonic::Status) -> Failure {
+/// Replaces `Unimplemented` with a hint, because upstream members lack the upgrade service.
+fn explain_upgrade_error(status: tonic::Status) -> Failure {
     if status.code() == tonic::Code::Unimplemented {
         return Failure::error(
             "the member at this endpoint does not run Mainstay: use the endpoint of one that does",

@@ -1,9 +1,10 @@
-//! Commands `lease grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
+//! The `lease` commands, and the lease renewal loop that `lock` and `elect` also use.
 
 use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
+use mainstay_cli::etcdctl::{LeaseGrant, LeaseId, LeaseKeepAlive, LeaseTimeToLive};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::sync::mpsc;
@@ -13,172 +14,208 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::error::{BAD_CONNECTION, Failure, parse_int, text};
 use crate::output::{OutputFormat, print_line};
 use crate::session::Session;
-use mainstay_cli::etcdctl::{LeaseGrant, LeaseId, LeaseKeepAlive, LeaseTimeToLive};
 
-fn one_argument<'a>(args: &'a [OsString], command: &str, what: &str) -> Result<&'a str, Failure> {
+fn require_one_arg<'a>(
+    args: &'a [OsString],
+    command: &str,
+    description: &str,
+) -> Result<&'a str, Failure> {
     match args {
-        [one] => text(one),
-        _ => Err(Failure::bad_args(format!("lease {command} command needs {what}"))),
+        [arg] => text(arg),
+        _ => Err(Failure::bad_args(format!("lease {command} command needs {description}"))),
     }
 }
 
-pub(crate) async fn grant(session: &Session, line: &LeaseGrant) -> Result<(), Failure> {
-    let ttl = one_argument(&line.args, "grant", "TTL argument")?;
-    let ttl = parse_int(ttl, 10).map_err(|e| Failure::bad_args(format!("bad TTL ({e})")))?;
+pub(crate) async fn run_lease_grant(session: &Session, args: &LeaseGrant) -> Result<(), Failure> {
+    let ttl = require_one_arg(&args.args, "grant", "TTL argument")?;
+    let ttl =
+        parse_int(ttl, 10).map_err(|error| Failure::bad_args(format!("bad TTL ({error})")))?;
+
     let client = session.client().await?;
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
-    let answer = session.with_command_timeout(client.lease().lease_grant(request)).await;
-    let answer = answer.map_err(|failure| not_done("grant", failure))?;
-    session.printer.grant(&answer.into_inner())
+    let response = session
+        .with_command_timeout(client.lease().lease_grant(request))
+        .await
+        .map_err(|failure| add_error_context("grant", failure))?;
+    session.printer.print_lease_grant(&response.into_inner())
 }
 
-pub(crate) async fn revoke(session: &Session, line: &LeaseId) -> Result<(), Failure> {
-    let id = lease_id(one_argument(&line.args, "revoke", "1 argument")?)?;
+pub(crate) async fn run_lease_revoke(session: &Session, args: &LeaseId) -> Result<(), Failure> {
+    let id = parse_lease_id(require_one_arg(&args.args, "revoke", "1 argument")?)?;
     let client = session.client().await?;
     let request = pb::LeaseRevokeRequest { id };
-    let answer = session.with_command_timeout(client.lease().lease_revoke(request)).await;
-    let answer = answer.map_err(|failure| not_done("revoke", failure))?;
-    session.printer.revoke(id, &answer.into_inner())
+    let response = session
+        .with_command_timeout(client.lease().lease_revoke(request))
+        .await
+        .map_err(|failure| add_error_context("revoke", failure))?;
+    session.printer.print_lease_revoke(id, &response.into_inner())
 }
 
-fn not_done(what: &str, failure: Failure) -> Failure {
-    let message = format!("failed to {what} lease ({})", failure.message);
+fn add_error_context(action: &str, failure: Failure) -> Failure {
+    let message = format!("failed to {action} lease ({})", failure.message);
     Failure { message, ..failure }
 }
 
-/// Parses a lease id in hexadecimal.
-fn lease_id(text: &str) -> Result<i64, Failure> {
-    parse_int(text, 16)
-        .map_err(|e| Failure::bad_args(format!("bad lease ID arg ({e}), expecting ID in Hex")))
+/// Parses a hexadecimal lease ID.
+fn parse_lease_id(text: &str) -> Result<i64, Failure> {
+    parse_int(text, 16).map_err(|error| {
+        Failure::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex"))
+    })
 }
 
-/// Converts a refusal by the server: three of the lease commands exit with the code of a bad
-/// connection.
-fn connection_failure(status: tonic::Status) -> Failure {
+/// Gives a server error the exit code for a bad connection, which `lease timetolive`, `list` and
+/// `keep-alive` use for all failed calls.
+fn to_connection_error(status: tonic::Status) -> Failure {
     Failure { code: BAD_CONNECTION, ..status.into() }
 }
 
-pub(crate) async fn time_to_live(session: &Session, line: &LeaseTimeToLive) -> Result<(), Failure> {
-    let id = lease_id(one_argument(&line.lease.args, "timetolive", "lease ID as argument")?)?;
-    let keys = line.keys;
+pub(crate) async fn run_lease_time_to_live(
+    session: &Session,
+    args: &LeaseTimeToLive,
+) -> Result<(), Failure> {
+    let id =
+        parse_lease_id(require_one_arg(&args.lease.args, "timetolive", "lease ID as argument")?)?;
+    let include_keys = args.keys;
     let client = session.client().await?;
-    let request = pb::LeaseTimeToLiveRequest { id, keys };
-    let answer = client.lease().lease_time_to_live(request).await.map_err(connection_failure)?;
-    session.printer.time_to_live(&answer.into_inner(), keys)
+    let request = pb::LeaseTimeToLiveRequest { id, keys: include_keys };
+    let response = client.lease().lease_time_to_live(request).await.map_err(to_connection_error)?;
+    session.printer.print_time_to_live(&response.into_inner(), include_keys)
 }
 
-pub(crate) async fn list(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn run_lease_list(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer =
-        client.lease().lease_leases(pb::LeaseLeasesRequest {}).await.map_err(connection_failure)?;
-    session.printer.leases(&answer.into_inner())
+    let response = client
+        .lease()
+        .lease_leases(pb::LeaseLeasesRequest {})
+        .await
+        .map_err(to_connection_error)?;
+    session.printer.print_leases(&response.into_inner())
 }
 
-pub(crate) async fn keep_alive(session: &Session, line: &LeaseKeepAlive) -> Result<(), Failure> {
-    let id = lease_id(one_argument(&line.lease.args, "keep-alive", "lease ID as argument")?)?;
+pub(crate) async fn run_lease_keep_alive(
+    session: &Session,
+    args: &LeaseKeepAlive,
+) -> Result<(), Failure> {
+    let id =
+        parse_lease_id(require_one_arg(&args.lease.args, "keep-alive", "lease ID as argument")?)?;
     let client = session.client().await?;
-    let on_renewal = |answer: &_| session.printer.keep_alive(answer);
-    let renewal = Renewal { id, once: line.once, on_renewal: &on_renewal };
-    renew_until_end(session, &client, &renewal, None).await?;
-    if session.printer.format == OutputFormat::Simple && !line.once {
+
+    let on_renewal = |response: &_| session.printer.print_keep_alive(response);
+    let renewal = LeaseRenewal { id, is_one_shot: args.once, on_renewal: &on_renewal };
+    renew_until_expired(session, &client, &renewal, None).await?;
+
+    if session.printer.format == OutputFormat::Simple && !args.once {
         print_line(&format!("lease {id:016x} expired or revoked."));
     }
     Ok(())
 }
 
-/// Pause after an error that a new connection or login does not remove (Go's client).
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The delay after an error that reconnecting or logging in again cannot fix, as in the Go client.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Renews a lease until it ends. `ends` is when the lease expires without a renewal, if that is
-/// known.
+/// Renews a lease until it expires or is revoked. `expiry` is the time at which the lease would
+/// expire without a renewal, if known.
 ///
-/// No error ends the renewals while the lease lasts: any member may renew it, and a user may regain
-/// a lost permission (Go's client).
-pub(crate) async fn renew_until_end(
+/// As in the Go client, every error is retried while the lease is still valid, because another
+/// member may be able to renew it, and a user may regain a lost permission.
+pub(crate) async fn renew_until_expired(
     session: &Session,
     client: &Client,
-    renewal: &Renewal<'_>,
-    mut ends: Option<Instant>,
+    renewal: &LeaseRenewal<'_>,
+    mut expiry: Option<Instant>,
 ) -> Result<(), Failure> {
-    let first = Instant::now() + session.flags.command_timeout;
-    while let Some(broken) = renew(session, client, renewal, &mut ends).await? {
-        let Some(end) = ends else {
+    let first_renewal_deadline = Instant::now() + session.flags.command_timeout;
+    while let Some(stream_error) = renew_on_stream(session, client, renewal, &mut expiry).await? {
+        let Some(deadline) = expiry else {
             // No renewal has succeeded yet, so the lease's time to live is unknown.
-            match tokio::time::timeout_at(first, session.can_resume(client, &broken)).await {
+            match tokio::time::timeout_at(
+                first_renewal_deadline,
+                session.can_resume(client, &stream_error),
+            )
+            .await
+            {
                 Ok(true) => continue,
-                _ => return Err(connection_failure(broken)),
+                _ => return Err(to_connection_error(stream_error)),
             }
         };
-        match tokio::time::timeout_at(end, session.can_resume(client, &broken)).await {
+
+        match tokio::time::timeout_at(deadline, session.can_resume(client, &stream_error)).await {
             Ok(true) => {}
-            Ok(false) if Instant::now() < end => tokio::time::sleep(RETRY_PAUSE).await,
-            Ok(false) => return Err(connection_failure(broken)),
+            Ok(false) if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+            Ok(false) => return Err(to_connection_error(stream_error)),
             Err(_) => return Ok(()),
         }
     }
     Ok(())
 }
 
-/// A lease to keep alive.
-pub(crate) struct Renewal<'a> {
+/// Describes which lease to keep alive, and what to do after each renewal.
+pub(crate) struct LeaseRenewal<'a> {
     pub(crate) id: i64,
-    /// Whether one renewal is enough.
-    pub(crate) once: bool,
-    /// Is called for each renewal.
+    /// Whether to stop after the first successful renewal (`--once`).
+    pub(crate) is_one_shot: bool,
+    /// Called after each successful renewal.
     pub(crate) on_renewal: &'a dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 }
 
-/// Renews a lease over one connection until the lease ends, or once with `--once`. Returns the
-/// error if the connection ends first. `ends` is when the lease expires without a renewal.
-async fn renew(
+/// Renews a lease on a single keep-alive stream, updating `expiry` after each renewal.
+///
+/// Returns the error status if the stream breaks, or `None` if the lease no longer exists or a
+/// one-shot renewal has succeeded.
+async fn renew_on_stream(
     session: &Session,
     client: &Client,
-    &Renewal { id, once, on_renewal }: &Renewal<'_>,
-    ends: &mut Option<Instant>,
+    &LeaseRenewal { id, is_one_shot, on_renewal }: &LeaseRenewal<'_>,
+    expiry: &mut Option<Instant>,
 ) -> Result<Option<tonic::Status>, Failure> {
-    let (requests, stream) = mpsc::channel(1);
+    let (request_tx, request_rx) = mpsc::channel(1);
     let request = pb::LeaseKeepAliveRequest { id };
-    // The channel has room for one request and is still empty.
-    let _ = requests.try_send(request);
-    let mut service = client.lease();
-    let mut opening = pin!(service.lease_keep_alive(ReceiverStream::new(stream)));
-    let mut answers = None;
-    // Half of the remaining time is left for the next attempt.
-    let left = ends.map(|end| end.saturating_duration_since(Instant::now()) / 2);
-    let short = session.flags.command_timeout;
-    let mut timeout = left.map_or(short, |left| left.min(short));
+    // This cannot fail, because the channel is empty and has a capacity of one.
+    let _ = request_tx.try_send(request);
+    let mut lease_client = client.lease();
+    let mut pending_call = pin!(lease_client.lease_keep_alive(ReceiverStream::new(request_rx)));
+    let mut responses = None;
+
+    // Wait for at most half of the remaining TTL, to leave time for another attempt.
+    let time_budget = expiry.map(|deadline| deadline.saturating_duration_since(Instant::now()) / 2);
+    let command_timeout = session.flags.command_timeout;
+    let mut timeout =
+        time_budget.map_or(command_timeout, |time_budget| time_budget.min(command_timeout));
+
     loop {
-        let answering = async {
-            let answers = match &mut answers {
-                Some(answers) => answers,
-                none => none.insert(opening.as_mut().await?.into_inner()),
+        let next_response = async {
+            let responses = match &mut responses {
+                Some(responses) => responses,
+                empty_slot => empty_slot.insert(pending_call.as_mut().await?.into_inner()),
             };
-            answers.message().await
+            responses.message().await
         };
-        // If a member is frozen, another one must get the chance to renew the lease.
-        let lost = |why| Ok(Some(tonic::Status::unavailable(why)));
-        let answer = match tokio::time::timeout(timeout, answering).await {
-            Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return lost("the member closed the stream"),
+        // Time out if the member hangs, so that another member can still renew the lease.
+        let report_unavailable = |reason| Ok(Some(tonic::Status::unavailable(reason)));
+        let response = match tokio::time::timeout(timeout, next_response).await {
+            Ok(Ok(Some(response))) => response,
+            Ok(Ok(None)) => return report_unavailable("the member closed the stream"),
             Ok(Err(status)) => return Ok(Some(status)),
-            Err(_) => return lost("the member does not respond"),
+            Err(_) => return report_unavailable("the member does not respond"),
         };
-        if answer.ttl <= 0 {
-            if once {
+
+        if response.ttl <= 0 {
+            if is_one_shot {
                 return Err(Failure::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
             }
             return Ok(None);
         }
-        on_renewal(&answer)?;
-        if once {
+        on_renewal(&response)?;
+        if is_one_shot {
             return Ok(None);
         }
-        let lasts = Duration::from_secs(answer.ttl.unsigned_abs());
-        timeout = lasts / 3;
-        *ends = Some(Instant::now() + lasts);
-        // Go's client renews three times within the time to live. The next reply reports a
-        // connection that breaks meanwhile.
-        tokio::time::sleep(lasts / 3).await;
-        let _ = requests.send(request).await;
+
+        let ttl = Duration::from_secs(response.ttl.unsigned_abs());
+        timeout = ttl / 3;
+        *expiry = Some(Instant::now() + ttl);
+        // Like the Go client, renew three times per TTL. If the connection breaks in the meantime,
+        // reading the next response reports the error.
+        tokio::time::sleep(ttl / 3).await;
+        let _ = request_tx.send(request).await;
     }
 }

@@ -1,9 +1,11 @@
-//! Commands `member add`, `remove`, `update` and `promote`.
+//! The `member add`, `remove`, `update` and `promote` commands.
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use mainstay_cli::etcdctl::{MemberAdd, MemberId, MemberUpdate};
+use mainstay_cli::number::parse_uint;
 use mainstay_client::Client;
 use mainstay_grpc::errors::{LEARNER_NOT_READY, UNHEALTHY};
 use mainstay_proto::etcdserverpb as pb;
@@ -13,110 +15,120 @@ use crate::error::{Failure, status_text, text};
 use crate::output::print_error;
 use crate::session::Session;
 use crate::urls;
-use mainstay_cli::etcdctl::{MemberAdd, MemberId, MemberUpdate};
-use mainstay_cli::number::parse_uint;
 
-/// Pause between two attempts to add a member or to promote a learner.
+/// The delay between attempts to add a member or promote a learner.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for all members of the cluster to be connected, without which the cluster refuses to add
-/// one. A member counts as connected 5 s after its start, so a second `member add` always meets
-/// this refusal at first.
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to retry `member add` while the cluster rejects it because not all members are
+/// connected. A member counts as connected only 5 s after startup, so the second of two
+/// consecutive additions is always rejected at first.
+const HEALTHY_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn add(session: &Session, line: &MemberAdd) -> Result<(), Failure> {
-    let [name] = line.args.as_slice() else {
-        return Err(Failure::bad_args(match line.args.as_slice() {
+pub(crate) async fn run_member_add(session: &Session, args: &MemberAdd) -> Result<(), Failure> {
+    let [name] = args.args.as_slice() else {
+        return Err(Failure::bad_args(match args.args.as_slice() {
             [] => "member name not provided".to_owned(),
-            many => too_many(many),
+            extra_args => format_too_many_args(extra_args),
         }));
     };
     let name = text(name)?;
-    let peer_urls = peer_urls(&line.peer_urls)?;
-    let when_ready = line.promote_when_ready;
+    let peer_urls = require_peer_urls(&args.peer_urls)?;
+    let should_promote = args.promote_when_ready;
     let request = pb::MemberAddRequest {
         peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
-        is_learner: when_ready || line.learner,
+        is_learner: should_promote || args.learner,
     };
-    urls::check(peer_urls).map_err(|why| Failure::error(why.to_string()))?;
+    urls::validate_peer_urls(peer_urls).map_err(|error| Failure::error(error.to_string()))?;
+
     let client = session.client().await?;
-    let timeout = if when_ready { HEALTHY_TIMEOUT } else { Duration::ZERO };
-    let answer = add_when_healthy(session, &client, request, timeout).await?;
-    session.printer.member_add(&answer)?;
-    session.printer.print_start_variables(name, peer_urls, &answer);
-    if when_ready {
-        let id = answer.member.map_or(0, |member| member.id);
+    let timeout = if should_promote { HEALTHY_CLUSTER_TIMEOUT } else { Duration::ZERO };
+    let response = add_when_healthy(session, &client, request, timeout).await?;
+    session.printer.print_member_add(&response)?;
+    session.printer.print_new_member_env(name, peer_urls, &response);
+
+    if should_promote {
+        let id = response.member.map_or(0, |member| member.id);
         promote_when_ready(session, &client, id).await?;
     }
     Ok(())
 }
 
-fn too_many(args: &[OsString]) -> String {
-    let mut text = String::from("too many arguments");
+/// Builds the "too many arguments" message, suggesting `--peer-urls` for URL-like arguments.
+fn format_too_many_args(args: &[OsString]) -> String {
+    let mut message = String::from("too many arguments");
     let args = args.iter().map(|arg| arg.to_string_lossy());
     for url in args.filter(|arg| arg.to_lowercase().starts_with("http")) {
-        text.push_str(&format!(", did you mean --peer-urls={url}"));
+        message.push_str(&format!(", did you mean --peer-urls={url}"));
     }
-    text
+    message
 }
 
-fn peer_urls(given: &str) -> Result<&str, Failure> {
-    match given {
+fn require_peer_urls(flag_value: &str) -> Result<&str, Failure> {
+    match flag_value {
         "" => Err(Failure::bad_args("member peer urls not provided")),
         urls => Ok(urls),
     }
 }
 
-/// Returns the member id, the one argument of these commands.
-fn member_id(line: &MemberId) -> Result<u64, Failure> {
-    let [id] = line.args.as_slice() else {
+/// Parses the hexadecimal member ID, which must be the only positional argument.
+fn parse_member_id(args: &MemberId) -> Result<u64, Failure> {
+    let [id] = args.args.as_slice() else {
         return Err(Failure::bad_args("member ID is not provided"));
     };
-    parse_uint(text(id)?, 16)
-        .map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
+    parse_uint(text(id)?, 16).map_err(|error| {
+        Failure::bad_args(format!("bad member ID arg ({error}), expecting ID in Hex"))
+    })
 }
 
-pub(crate) async fn remove(session: &Session, line: &MemberId) -> Result<(), Failure> {
-    let id = member_id(line)?;
+pub(crate) async fn run_member_remove(session: &Session, args: &MemberId) -> Result<(), Failure> {
+    let id = parse_member_id(args)?;
     let client = session.client().await?;
     let request = pb::MemberRemoveRequest { id };
-    let answer = session.with_command_timeout(client.cluster().member_remove(request)).await?;
-    session.printer.member_remove(id, &answer.into_inner())
+    let response = session.with_command_timeout(client.cluster().member_remove(request)).await?;
+    session.printer.print_member_remove(id, &response.into_inner())
 }
 
-pub(crate) async fn update(session: &Session, line: &MemberUpdate) -> Result<(), Failure> {
-    let id = member_id(&line.member)?;
-    let peer_urls = peer_urls(&line.peer_urls)?;
-    let peer_ur_ls = peer_urls.split(',').map(str::to_owned).collect();
-    urls::check(peer_urls).map_err(|why| Failure::error(why.to_string()))?;
+pub(crate) async fn run_member_update(
+    session: &Session,
+    args: &MemberUpdate,
+) -> Result<(), Failure> {
+    let id = parse_member_id(&args.member)?;
+    let peer_urls = require_peer_urls(&args.peer_urls)?;
+    urls::validate_peer_urls(peer_urls).map_err(|error| Failure::error(error.to_string()))?;
+
     let client = session.client().await?;
-    let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-    let answer = session.with_command_timeout(client.cluster().member_update(request)).await?;
-    session.printer.member_update(id, &answer.into_inner())
+    let request = pb::MemberUpdateRequest {
+        id,
+        peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
+    };
+    let response = session.with_command_timeout(client.cluster().member_update(request)).await?;
+    session.printer.print_member_update(id, &response.into_inner())
 }
 
-pub(crate) async fn promote(session: &Session, line: &MemberId) -> Result<(), Failure> {
-    let id = member_id(line)?;
+pub(crate) async fn run_member_promote(session: &Session, args: &MemberId) -> Result<(), Failure> {
+    let id = parse_member_id(args)?;
     let client = session.client().await?;
     let request = pb::MemberPromoteRequest { id };
-    let answer = session.with_command_timeout(client.cluster().member_promote(request)).await?;
-    session.printer.member_promote(id, &answer.into_inner())
+    let response = session.with_command_timeout(client.cluster().member_promote(request)).await?;
+    session.printer.print_member_promote(id, &response.into_inner())
 }
 
-/// Adds a member. While not all members are connected, retries for up to `timeout`.
+/// Adds a member, retrying for up to `timeout` while some members are not connected.
 async fn add_when_healthy(
     session: &Session,
     client: &Client,
     request: pb::MemberAddRequest,
     timeout: Duration,
 ) -> Result<pb::MemberAddResponse, Failure> {
-    let mut progress = Progress::new("the cluster".to_owned());
+    let mut progress = WaitProgress::new("the cluster".to_owned());
     loop {
         match session.call(client.cluster().member_add(request.clone())).await {
-            // This refusal proves that no member was added.
+            // This error guarantees that no member was added, so it is safe to retry.
             Err(status)
-                if status.message() == UNHEALTHY.text && progress.begun.elapsed() < timeout => {}
+                if status.message() == UNHEALTHY.text
+                    && progress.start_time.elapsed() < timeout => {}
             result => return Ok(result?.into_inner()),
         }
+
         progress.update("not all members are connected");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -125,16 +137,17 @@ async fn add_when_healthy(
 /// Promotes a learner as soon as it is in sync, without a time limit. If the command is
 /// interrupted, the member stays a learner.
 async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Result<(), Failure> {
-    let mut progress = Progress::new(format!("member {id:x}"));
+    let mut progress = WaitProgress::new(format!("member {id:x}"));
     loop {
         let request = pb::MemberPromoteRequest { id };
         match session.call(client.cluster().member_promote(request)).await {
-            Ok(answer) => {
+            Ok(response) => {
+                // Clear the spinner before printing the result.
                 drop(progress);
-                return session.printer.member_promote(id, &answer.into_inner());
+                return session.printer.print_member_promote(id, &response.into_inner());
             }
             Err(status) if status.message() == LEARNER_NOT_READY.text => {
-                progress.update(&learner_progress(session, client, id).await);
+                progress.update(&describe_learner_progress(session, client, id).await);
             }
             Err(status) if is_transient(&status) => progress.update(&status_text(&status)),
             Err(status) => return Err(status.into()),
@@ -153,59 +166,63 @@ fn is_transient(status: &Status) -> bool {
 }
 
 /// Describes how far the learner's log is behind the leader's.
-async fn learner_progress(session: &Session, client: &Client, id: u64) -> String {
+async fn describe_learner_progress(session: &Session, client: &Client, id: u64) -> String {
     let mut cluster = client.cluster();
-    let listed = cluster.member_list(pb::MemberListRequest { linearizable: false });
-    let Ok(listed) = session.with_command_timeout(listed).await else {
+    let list_call = cluster.member_list(pb::MemberListRequest { linearizable: false });
+    let Ok(response) = session.with_command_timeout(list_call).await else {
         return "not in sync".to_owned();
     };
-    let member = listed.into_inner().members.into_iter().find(|member| member.id == id);
-    let member = member.unwrap_or_default();
+    let members = response.into_inner().members;
+    let member = members.into_iter().find(|member| member.id == id).unwrap_or_default();
     if member.name.is_empty() {
         return "not started yet".to_owned();
     }
-    let index = async |client: Client| {
+
+    let fetch_status = async |client: Client| {
         let mut maintenance = client.maintenance();
-        let status = session.with_command_timeout(maintenance.status(pb::StatusRequest {})).await;
-        let status = status.ok()?.into_inner();
-        Some((status.raft_applied_index, status.raft_index))
+        let result = session.with_command_timeout(maintenance.status(pb::StatusRequest {})).await;
+        result.ok().map(tonic::Response::into_inner)
     };
-    let mut learner = None;
+    let mut learner_status = None;
     for url in &member.client_ur_ls {
         if let Ok(client) = session.try_connect(url).await {
-            learner = index(client).await;
+            learner_status = fetch_status(client).await;
             break;
         }
     }
-    match (learner, index(client.clone()).await) {
-        (Some((applied, _)), Some((_, last))) => {
-            format!("{} at entry {applied} of {last}", member.name)
+
+    match (learner_status, fetch_status(client.clone()).await) {
+        (Some(learner_status), Some(cluster_status)) => {
+            let applied_index = learner_status.raft_applied_index;
+            let last_index = cluster_status.raft_index;
+            format!("{} at entry {applied_index} of {last_index}", member.name)
         }
         _ => format!("{} is not in sync", member.name),
     }
 }
 
-/// Progress of a wait: one line that changes on a terminal, else a line per change.
-struct Progress {
+/// Reports what a command is waiting for: with a spinner on a terminal, and otherwise by printing
+/// a line whenever the state changes.
+struct WaitProgress {
     /// Description of the member or cluster that the command waits for.
     subject: String,
-    begun: Instant,
-    /// The line for a terminal, from the first update on.
-    line: Option<ProgressBar>,
+    start_time: Instant,
+    /// The spinner, which is created by the first update.
+    spinner: Option<ProgressBar>,
 }
 
-impl Progress {
-    fn new(subject: String) -> Progress {
-        Progress { subject, begun: Instant::now(), line: None }
+impl WaitProgress {
+    fn new(subject: String) -> WaitProgress {
+        WaitProgress { subject, start_time: Instant::now(), spinner: None }
     }
 
     fn update(&mut self, state: &str) {
-        let text = format!("Waiting for {}: {state}", self.subject);
-        let line = self.line.get_or_insert_with(|| mainstay_cli::progress::wait(""));
-        if line.is_hidden() && line.message() != text {
-            print_error(&text);
+        let message = format!("Waiting for {}: {state}", self.subject);
+        let spinner = self.spinner.get_or_insert_with(|| mainstay_cli::progress::wait(""));
+        if spinner.is_hidden() && spinner.message() != message {
+            print_error(&message);
         }
-        line.set_message(text);
+        spinner.set_message(message);
     }
 }
 
@@ -214,14 +231,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_url_among_the_arguments_is_guessed() {
+    fn member_add_suggests_peer_urls_flag_for_extra_url_argument() {
         let args = ["m4", "HTTP://a:1", "x"].map(OsString::from);
-        assert_eq!(too_many(&args), "too many arguments, did you mean --peer-urls=HTTP://a:1");
+        assert_eq!(
+            format_too_many_args(&args),
+            "too many arguments, did you mean --peer-urls=HTTP://a:1"
+        );
     }
 
     #[test]
-    fn temporary_failures_are_retried() {
-        for (code, message, waits) in [
+    fn only_unavailable_and_timeout_errors_are_transient() {
+        for (code, message, should_retry) in [
             (Code::Unknown, "etcdserver: request timed out", true),
             (Code::Unavailable, "etcdserver: no leader", true),
             (Code::Unavailable, "error reading from server: EOF", true),
@@ -230,7 +250,7 @@ mod tests {
             (Code::FailedPrecondition, "etcdserver: can only promote a learner member", false),
             (Code::PermissionDenied, "etcdserver: permission denied", false),
         ] {
-            assert_eq!(is_transient(&Status::new(code, message)), waits, "{message}");
+            assert_eq!(is_transient(&Status::new(code, message)), should_retry, "{message}");
         }
     }
 }

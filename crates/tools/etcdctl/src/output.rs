@@ -1,4 +1,4 @@
-//! Prints the results of all commands in each output form.
+//! Prints command results in the format selected by `--write-out`.
 
 mod auth;
 mod members;
@@ -6,6 +6,9 @@ mod members;
 use std::io::Write as _;
 use std::time::Duration;
 
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::quote::{display_bytes, quote};
+use mainstay_cli::table::table;
 use mainstay_env_os::Blocking;
 use mainstay_proto::prost::Message;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -13,11 +16,8 @@ use mainstay_types::{format_bytes, format_duration};
 
 use crate::error::{BAD_FEATURE, Failure};
 use crate::json;
-use mainstay_cli::json::{Json, Object};
-use mainstay_cli::quote::{display_bytes, quote};
-use mainstay_cli::table::table;
 
-/// Forms of output.
+/// The output formats that `--write-out` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputFormat {
     Fields,
@@ -27,25 +27,27 @@ pub(crate) enum OutputFormat {
     Table,
 }
 
-/// Printer for replies in the selected form.
+/// Prints responses in the selected output format.
 pub(crate) struct Printer {
     pub(crate) format: OutputFormat,
-    pub(crate) hex: bool,
+    /// Whether keys, values and IDs are printed in hexadecimal (`--hex`).
+    pub(crate) use_hex: bool,
+    /// Whether the simple format omits keys (`--print-value-only`).
     pub(crate) value_only: bool,
 }
 
-/// Health of one endpoint.
-pub(crate) struct Health {
+/// The result of the health check of one endpoint.
+pub(crate) struct EndpointHealth {
     pub(crate) endpoint: String,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     pub(crate) error: Option<String>,
 }
 
 type PrintResult = Result<(), Failure>;
 
 impl Printer {
-    pub(crate) fn new(form: &str, hex: bool) -> Result<Printer, Failure> {
-        let form = match form {
+    pub(crate) fn new(format_name: &str, use_hex: bool) -> Result<Printer, Failure> {
+        let format = match format_name {
             "fields" => OutputFormat::Fields,
             "json" => OutputFormat::Json,
             "protobuf" => OutputFormat::Protobuf,
@@ -53,309 +55,365 @@ impl Printer {
             "table" => OutputFormat::Table,
             _ => return Err(Failure::new(BAD_FEATURE, "unsupported output format")),
         };
-        Ok(Printer { format: form, hex, value_only: false })
+        Ok(Printer { format, use_hex, value_only: false })
     }
 
-    pub(crate) fn put(&self, r: &pb::PutResponse) -> PrintResult {
+    pub(crate) fn print_put(&self, response: &pb::PutResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
                 print_line("OK");
-                self.simple_kvs(r.prev_kv.as_slice());
+                self.print_simple_kvs(response.prev_kv.as_slice());
                 Ok(())
             }
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                if let Some(kv) = &r.prev_kv {
-                    self.fields_kv("Prev", kv);
+                self.print_header_fields(response.header.as_ref());
+                if let Some(kv) = &response.prev_kv {
+                    self.print_kv_fields("Prev", kv);
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::message),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    pub(crate) fn get(&self, r: &pb::RangeResponse) -> PrintResult {
+    pub(crate) fn print_get(&self, response: &pb::RangeResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                self.simple_kvs(&r.kvs);
+                self.print_simple_kvs(&response.kvs);
                 Ok(())
             }
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                r.kvs.iter().for_each(|kv| self.fields_kv("", kv));
-                print_line(&format!("\"More\" : {}", r.more));
-                print_line(&format!("\"Count\" : {}", r.count));
+                self.print_header_fields(response.header.as_ref());
+                for kv in &response.kvs {
+                    self.print_kv_fields("", kv);
+                }
+                print_line(&format!("\"More\" : {}", response.more));
+                print_line(&format!("\"Count\" : {}", response.count));
                 Ok(())
             }
-            _ => self.print_encoded(r, json::message),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    pub(crate) fn del(&self, r: &pb::DeleteRangeResponse) -> PrintResult {
+    pub(crate) fn print_del(&self, response: &pb::DeleteRangeResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                print_line(&r.deleted.to_string());
-                self.simple_kvs(&r.prev_kvs);
+                print_line(&response.deleted.to_string());
+                self.print_simple_kvs(&response.prev_kvs);
                 Ok(())
             }
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                print_line(&format!("\"Deleted\" : {}", r.deleted));
-                r.prev_kvs.iter().for_each(|kv| self.fields_kv("Prev", kv));
+                self.print_header_fields(response.header.as_ref());
+                print_line(&format!("\"Deleted\" : {}", response.deleted));
+                for kv in &response.prev_kvs {
+                    self.print_kv_fields("Prev", kv);
+                }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::message),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    pub(crate) fn txn(&self, r: &pb::TxnResponse) -> PrintResult {
-        use pb::response_op::Response as R;
+    pub(crate) fn print_txn(&self, response: &pb::TxnResponse) -> PrintResult {
+        use pb::response_op::Response;
+
         match self.format {
-            OutputFormat::Simple => print_line(if r.succeeded { "SUCCESS" } else { "FAILURE" }),
-            OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                print_line(&format!("\"Succeeded\" : {}", r.succeeded));
+            OutputFormat::Simple => {
+                print_line(if response.succeeded { "SUCCESS" } else { "FAILURE" })
             }
-            _ => return self.print_encoded(r, json::message),
+            OutputFormat::Fields => {
+                self.print_header_fields(response.header.as_ref());
+                print_line(&format!("\"Succeeded\" : {}", response.succeeded));
+            }
+            _ => return self.print_encoded(response, json::message),
         }
-        for op in &r.responses {
+
+        for op in &response.responses {
             if self.format == OutputFormat::Simple {
                 print_line("");
             }
             match &op.response {
-                Some(R::ResponseRange(r)) => self.get(r)?,
-                Some(R::ResponsePut(r)) => self.put(r)?,
-                Some(R::ResponseDeleteRange(r)) => self.del(r)?,
-                Some(R::ResponseTxn(r)) => self.txn(r)?,
+                Some(Response::ResponseRange(response)) => self.print_get(response)?,
+                Some(Response::ResponsePut(response)) => self.print_put(response)?,
+                Some(Response::ResponseDeleteRange(response)) => self.print_del(response)?,
+                Some(Response::ResponseTxn(response)) => self.print_txn(response)?,
                 None => print_line("unexpected response: none"),
             }
         }
         Ok(())
     }
 
-    pub(crate) fn watch(&self, r: &pb::WatchResponse) -> PrintResult {
-        let kind = |e: &mvccpb::Event| if e.r#type == 1 { "DELETE" } else { "PUT" };
+    pub(crate) fn print_watch(&self, response: &pb::WatchResponse) -> PrintResult {
+        let event_type_name =
+            |event: &mvccpb::Event| if event.r#type == 1 { "DELETE" } else { "PUT" };
         match self.format {
             OutputFormat::Simple => {
-                for event in &r.events {
-                    print_line(kind(event));
-                    self.simple_kvs(event.prev_kv.as_slice());
-                    self.simple_kvs(event.kv.as_slice());
+                for event in &response.events {
+                    print_line(event_type_name(event));
+                    self.print_simple_kvs(event.prev_kv.as_slice());
+                    self.print_simple_kvs(event.kv.as_slice());
                 }
                 Ok(())
             }
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                for event in &r.events {
-                    print_line(&format!("\"Type\" : {}", kind(event)));
+                self.print_header_fields(response.header.as_ref());
+                for event in &response.events {
+                    print_line(&format!("\"Type\" : {}", event_type_name(event)));
                     if let Some(kv) = &event.prev_kv {
-                        self.fields_kv("Prev", kv);
+                        self.print_kv_fields("Prev", kv);
                     }
                     if let Some(kv) = &event.kv {
-                        self.fields_kv("", kv);
+                        self.print_kv_fields("", kv);
                     }
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::watch),
+            _ => self.print_encoded(response, json::watch),
         }
     }
 
-    pub(crate) fn grant(&self, r: &pb::LeaseGrantResponse) -> PrintResult {
-        let simple = format!("lease {:016x} granted with TTL({}s)", r.id, r.ttl);
-        let fields = [("ID", self.lease(r.id)), ("TTL", r.ttl.to_string())];
-        self.lease_reply(&simple, r.header.as_ref(), &fields, || json::grant(r))
+    pub(crate) fn print_lease_grant(&self, response: &pb::LeaseGrantResponse) -> PrintResult {
+        let simple_output =
+            format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl);
+        let fields = [("ID", self.format_lease_id(response.id)), ("TTL", response.ttl.to_string())];
+        self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
+            json::grant(response)
+        })
     }
 
-    pub(crate) fn revoke(&self, id: i64, r: &pb::LeaseRevokeResponse) -> PrintResult {
-        let simple = format!("lease {id:016x} revoked");
-        match self.format {
-            OutputFormat::Protobuf => self.print_encoded(r, json::message),
-            _ => self.lease_reply(&simple, r.header.as_ref(), &[], || json::message(r)),
-        }
-    }
-
-    pub(crate) fn keep_alive(&self, r: &pb::LeaseKeepAliveResponse) -> PrintResult {
-        let simple = format!("lease {:016x} keepalived with TTL({})", r.id, r.ttl);
-        let fields = [("ID", self.lease(r.id)), ("TTL", r.ttl.to_string())];
-        self.lease_reply(&simple, r.header.as_ref(), &fields, || json::keep_alive(r))
-    }
-
-    pub(crate) fn time_to_live(&self, r: &pb::LeaseTimeToLiveResponse, keys: bool) -> PrintResult {
-        let mut simple = if r.granted_ttl == 0 && r.ttl == -1 {
-            format!("lease {:016x} already expired", r.id)
-        } else {
-            let id = r.id;
-            let granted = r.granted_ttl;
-            let left = r.ttl;
-            format!("lease {id:016x} granted with TTL({granted}s), remaining({left}s)")
-        };
-        let text = |k: &[u8]| String::from_utf8_lossy(k).into_owned();
-        if keys && r.ttl != -1 {
-            let keys: Vec<String> = r.keys.iter().map(|k| text(k)).collect();
-            simple.push_str(&format!(", attached keys([{}])", keys.join(" ")));
-        }
-        let mut fields = vec![
-            ("ID", self.lease(r.id)),
-            ("TTL", r.ttl.to_string()),
-            ("GrantedTTL", r.granted_ttl.to_string()),
-        ];
-        fields.extend(r.keys.iter().map(|k| ("Key", quote(k))));
-        self.lease_reply(&simple, r.header.as_ref(), &fields, || json::time_to_live(r))
-    }
-
-    pub(crate) fn leases(&self, r: &pb::LeaseLeasesResponse) -> PrintResult {
-        let mut simple = format!("found {} leases", r.leases.len());
-        for lease in &r.leases {
-            simple.push_str(&format!("\n{:016x}", lease.id));
-        }
-        let fields: Vec<_> = r.leases.iter().map(|l| ("ID", self.lease(l.id))).collect();
-        self.lease_reply(&simple, r.header.as_ref(), &fields, || json::leases(r))
-    }
-
-    /// Prints a reply of a lease command. In protobuf form only the header is printed (a quirk of
-    /// Go's embedding).
-    fn lease_reply(
+    pub(crate) fn print_lease_revoke(
         &self,
-        simple: &str,
+        id: i64,
+        response: &pb::LeaseRevokeResponse,
+    ) -> PrintResult {
+        let simple_output = format!("lease {id:016x} revoked");
+        match self.format {
+            OutputFormat::Protobuf => self.print_encoded(response, json::message),
+            _ => self.print_lease_response(&simple_output, response.header.as_ref(), &[], || {
+                json::message(response)
+            }),
+        }
+    }
+
+    pub(crate) fn print_keep_alive(&self, response: &pb::LeaseKeepAliveResponse) -> PrintResult {
+        let simple_output =
+            format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl);
+        let fields = [("ID", self.format_lease_id(response.id)), ("TTL", response.ttl.to_string())];
+        self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
+            json::keep_alive(response)
+        })
+    }
+
+    pub(crate) fn print_time_to_live(
+        &self,
+        response: &pb::LeaseTimeToLiveResponse,
+        include_keys: bool,
+    ) -> PrintResult {
+        let mut simple_output = if response.granted_ttl == 0 && response.ttl == -1 {
+            format!("lease {:016x} already expired", response.id)
+        } else {
+            let id = response.id;
+            let granted_ttl = response.granted_ttl;
+            let remaining_ttl = response.ttl;
+            format!("lease {id:016x} granted with TTL({granted_ttl}s), remaining({remaining_ttl}s)")
+        };
+        if include_keys && response.ttl != -1 {
+            let keys: Vec<_> =
+                response.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+            simple_output.push_str(&format!(", attached keys([{}])", keys.join(" ")));
+        }
+
+        let mut fields = vec![
+            ("ID", self.format_lease_id(response.id)),
+            ("TTL", response.ttl.to_string()),
+            ("GrantedTTL", response.granted_ttl.to_string()),
+        ];
+        fields.extend(response.keys.iter().map(|key| ("Key", quote(key))));
+        self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
+            json::time_to_live(response)
+        })
+    }
+
+    pub(crate) fn print_leases(&self, response: &pb::LeaseLeasesResponse) -> PrintResult {
+        let mut simple_output = format!("found {} leases", response.leases.len());
+        for lease in &response.leases {
+            simple_output.push_str(&format!("\n{:016x}", lease.id));
+        }
+
+        let fields: Vec<_> =
+            response.leases.iter().map(|lease| ("ID", self.format_lease_id(lease.id))).collect();
+        self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
+            json::leases(response)
+        })
+    }
+
+    /// Prints the response to a lease command. The protobuf format contains only the header, as
+    /// it does upstream, whose lease response types embed the header and inherit its encoding.
+    fn print_lease_response(
+        &self,
+        simple_output: &str,
         header: Option<&pb::ResponseHeader>,
         fields: &[(&str, String)],
-        json: impl Fn() -> Json,
+        to_json: impl Fn() -> Json,
     ) -> PrintResult {
         match self.format {
-            OutputFormat::Simple => print_line(simple),
-            OutputFormat::Json => print_line(&json().line()),
+            OutputFormat::Simple => print_line(simple_output),
+            OutputFormat::Json => print_line(&to_json().line()),
             OutputFormat::Protobuf => {
-                write(&header.map(Message::encode_to_vec).unwrap_or_default())
+                write_stdout(&header.map(Message::encode_to_vec).unwrap_or_default())
             }
             OutputFormat::Fields => {
-                self.header(header);
-                fields.iter().for_each(|(name, value)| print_line(&format!("{name:?} : {value}")));
+                self.print_header_fields(header);
+                for (name, value) in fields {
+                    print_line(&format!("{name:?} : {value}"));
+                }
             }
-            OutputFormat::Table => return Err(unsupported("table")),
+            OutputFormat::Table => return Err(unsupported_format_error("table")),
         }
         Ok(())
     }
 
-    pub(crate) fn member_list(&self, r: &pb::MemberListResponse) -> PrintResult {
+    pub(crate) fn print_member_list(&self, response: &pb::MemberListResponse) -> PrintResult {
         match self.format {
-            OutputFormat::Json => print_line(&json::members(r, self.hex).line()),
-            OutputFormat::Protobuf => write(&r.encode_to_vec()),
+            OutputFormat::Json => print_line(&json::members(response, self.use_hex).line()),
+            OutputFormat::Protobuf => write_stdout(&response.encode_to_vec()),
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                for m in &r.members {
-                    print_line(&format!("\"ID\" : {}", self.id(m.id)));
-                    print_line(&format!("\"Name\" : {}", quote(m.name.as_bytes())));
-                    for url in &m.peer_ur_ls {
+                self.print_header_fields(response.header.as_ref());
+                for member in &response.members {
+                    print_line(&format!("\"ID\" : {}", self.format_id(member.id)));
+                    print_line(&format!("\"Name\" : {}", quote(member.name.as_bytes())));
+                    for url in &member.peer_ur_ls {
                         print_line(&format!("\"PeerURL\" : {}", quote(url.as_bytes())));
                     }
-                    for url in &m.client_ur_ls {
+                    for url in &member.client_ur_ls {
                         print_line(&format!("\"ClientURL\" : {}", quote(url.as_bytes())));
                     }
-                    print_line(&format!("\"IsLearner\" : {}", m.is_learner));
+                    print_line(&format!("\"IsLearner\" : {}", member.is_learner));
                     print_line("");
                 }
             }
             OutputFormat::Simple | OutputFormat::Table => {
-                let head = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-                let rows = r.members.iter().map(|m| {
-                    let status = if m.name.is_empty() { "unstarted" } else { "started" };
+                let headers = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+                let rows = response.members.iter().map(|member| {
+                    let status = if member.name.is_empty() { "unstarted" } else { "started" };
                     vec![
-                        format!("{:x}", m.id),
+                        format!("{:x}", member.id),
                         status.to_owned(),
-                        m.name.clone(),
-                        m.peer_ur_ls.join(","),
-                        m.client_ur_ls.join(","),
-                        m.is_learner.to_string(),
+                        member.name.clone(),
+                        member.peer_ur_ls.join(","),
+                        member.client_ur_ls.join(","),
+                        member.is_learner.to_string(),
                     ]
                 });
-                self.rows(&head, rows.collect());
+                self.print_rows(&headers, rows.collect());
             }
         }
         Ok(())
     }
 
-    pub(crate) fn health(&self, all: &[Health]) -> PrintResult {
+    pub(crate) fn print_health(&self, results: &[EndpointHealth]) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                for h in all {
-                    let took = format_duration(h.took);
-                    match &h.error {
+                for health in results {
+                    let elapsed = format_duration(health.elapsed);
+                    match &health.error {
                         None => print_line(&format!(
-                            "{} is healthy: successfully committed proposal: took = {took}",
-                            h.endpoint
+                            "{} is healthy: successfully committed proposal: took = {elapsed}",
+                            health.endpoint
                         )),
                         Some(error) => print_error(&format!(
                             "{} is unhealthy: failed to commit proposal: {error}",
-                            h.endpoint
+                            health.endpoint
                         )),
                     }
                 }
             }
             OutputFormat::Json => {
-                let list = all.iter().map(|h| {
+                let entries = results.iter().map(|health| {
                     Object::default()
-                        .text("endpoint", &h.endpoint)
-                        .with("health", Json::Bool(h.error.is_none()))
-                        .text("took", &format_duration(h.took))
-                        .opt_text("error", h.error.as_deref().unwrap_or_default())
+                        .text("endpoint", &health.endpoint)
+                        .with("health", Json::Bool(health.error.is_none()))
+                        .text("took", &format_duration(health.elapsed))
+                        .opt_text("error", health.error.as_deref().unwrap_or_default())
                         .end()
                 });
-                print_line(&Json::List(list.collect()).line());
+                print_line(&Json::List(entries.collect()).line());
             }
             OutputFormat::Fields => {
-                for h in all {
-                    print_line(&format!("\"Endpoint\" : {}", quote(h.endpoint.as_bytes())));
-                    print_line(&format!("\"Health\" : {}", h.error.is_none()));
-                    print_line(&format!("\"Took\" : {}", format_duration(h.took)));
-                    print_line(&format!("\"Error\" : {}", h.error.as_deref().unwrap_or_default()));
+                for health in results {
+                    print_line(&format!("\"Endpoint\" : {}", quote(health.endpoint.as_bytes())));
+                    print_line(&format!("\"Health\" : {}", health.error.is_none()));
+                    print_line(&format!("\"Took\" : {}", format_duration(health.elapsed)));
+                    print_line(&format!(
+                        "\"Error\" : {}",
+                        health.error.as_deref().unwrap_or_default()
+                    ));
                     print_line("");
                 }
             }
             OutputFormat::Table => {
-                let rows = all.iter().map(|h| {
-                    let error = h.error.clone().unwrap_or_default();
-                    let healthy = h.error.is_none().to_string();
-                    vec![h.endpoint.clone(), healthy, format_duration(h.took), error]
+                let rows = results.iter().map(|health| {
+                    let error = health.error.clone().unwrap_or_default();
+                    let health_cell = health.error.is_none().to_string();
+                    vec![
+                        health.endpoint.clone(),
+                        health_cell,
+                        format_duration(health.elapsed),
+                        error,
+                    ]
                 });
-                self.rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], rows.collect());
+                self.print_rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], rows.collect());
             }
-            OutputFormat::Protobuf => return Err(unsupported("protobuf")),
+            OutputFormat::Protobuf => return Err(unsupported_format_error("protobuf")),
         }
         Ok(())
     }
 
-    pub(crate) fn status(&self, all: &[(String, pb::StatusResponse)]) -> PrintResult {
+    pub(crate) fn print_endpoint_status(
+        &self,
+        responses: &[(String, pb::StatusResponse)],
+    ) -> PrintResult {
         match self.format {
             OutputFormat::Json => {
-                let list = all.iter().map(|(e, r)| json::of_endpoint(e, "Status", r)).collect();
-                print_line(&Json::List(list).line());
+                let entries = responses
+                    .iter()
+                    .map(|(endpoint, response)| json::of_endpoint(endpoint, "Status", response))
+                    .collect();
+                print_line(&Json::List(entries).line());
             }
-            OutputFormat::Fields => all.iter().for_each(|(e, r)| self.status_fields(e, r)),
+            OutputFormat::Fields => {
+                for (endpoint, response) in responses {
+                    self.print_status_fields(endpoint, response);
+                }
+            }
             OutputFormat::Simple | OutputFormat::Table => {
-                let rows = all.iter().map(|(e, r)| status_row(e, r)).collect();
-                self.rows(&STATUS_HEAD, rows);
+                let rows = responses
+                    .iter()
+                    .map(|(endpoint, response)| format_status_row(endpoint, response))
+                    .collect();
+                self.print_rows(&STATUS_HEADERS, rows);
             }
-            OutputFormat::Protobuf => return Err(unsupported("protobuf")),
+            OutputFormat::Protobuf => return Err(unsupported_format_error("protobuf")),
         }
         Ok(())
     }
 
-    /// Only the header has the term, as in etcd since 3.7.2.
-    fn status_fields(&self, endpoint: &str, r: &pb::StatusResponse) {
-        self.header(r.header.as_ref());
-        let downgrade = r.downgrade_info.clone().unwrap_or_default();
+    /// Prints a status in the fields format. As upstream has done since 3.7.2, this prints the Raft
+    /// term only in the header.
+    fn print_status_fields(&self, endpoint: &str, response: &pb::StatusResponse) {
+        self.print_header_fields(response.header.as_ref());
+        let downgrade = response.downgrade_info.clone().unwrap_or_default();
         for (name, value) in [
-            ("Version", quote(r.version.as_bytes())),
-            ("StorageVersion", quote(r.storage_version.as_bytes())),
-            ("DBSize", r.db_size.to_string()),
-            ("DBSizeInUse", r.db_size_in_use.to_string()),
-            ("DBSizeQuota", r.db_size_quota.to_string()),
-            ("Leader", self.id(r.leader)),
-            ("IsLearner", r.is_learner.to_string()),
-            ("RaftIndex", r.raft_index.to_string()),
-            ("RaftAppliedIndex", r.raft_applied_index.to_string()),
-            ("Errors", format!("[{}]", r.errors.join(" "))),
+            ("Version", quote(response.version.as_bytes())),
+            ("StorageVersion", quote(response.storage_version.as_bytes())),
+            ("DBSize", response.db_size.to_string()),
+            ("DBSizeInUse", response.db_size_in_use.to_string()),
+            ("DBSizeQuota", response.db_size_quota.to_string()),
+            ("Leader", self.format_id(response.leader)),
+            ("IsLearner", response.is_learner.to_string()),
+            ("RaftIndex", response.raft_index.to_string()),
+            ("RaftAppliedIndex", response.raft_applied_index.to_string()),
+            ("Errors", format!("[{}]", response.errors.join(" "))),
             ("Endpoint", quote(endpoint.as_bytes())),
             ("DowngradeTargetVersion", quote(downgrade.target_version.as_bytes())),
             ("DowngradeEnabled", downgrade.enabled.to_string()),
@@ -365,116 +423,135 @@ impl Printer {
         print_line("");
     }
 
-    pub(crate) fn hash_kv(&self, all: &[(String, pb::HashKvResponse)]) -> PrintResult {
+    pub(crate) fn print_hash_kv(&self, responses: &[(String, pb::HashKvResponse)]) -> PrintResult {
         match self.format {
             OutputFormat::Json => {
-                let list = all.iter().map(|(e, r)| json::of_endpoint(e, "HashKV", r)).collect();
-                print_line(&Json::List(list).line());
+                let entries = responses
+                    .iter()
+                    .map(|(endpoint, response)| json::of_endpoint(endpoint, "HashKV", response))
+                    .collect();
+                print_line(&Json::List(entries).line());
             }
             OutputFormat::Fields => {
-                for (endpoint, r) in all {
-                    self.header(r.header.as_ref());
+                for (endpoint, response) in responses {
+                    self.print_header_fields(response.header.as_ref());
                     print_line(&format!("\"Endpoint\" : {endpoint:?}"));
-                    print_line(&format!("\"Hash\" : {}", r.hash));
-                    print_line(&format!("\"HashRevision\" : {}", r.hash_revision));
+                    print_line(&format!("\"Hash\" : {}", response.hash));
+                    print_line(&format!("\"HashRevision\" : {}", response.hash_revision));
                 }
             }
             OutputFormat::Simple | OutputFormat::Table => {
-                let row = |(endpoint, r): &(String, pb::HashKvResponse)| {
-                    vec![endpoint.clone(), r.hash.to_string(), r.hash_revision.to_string()]
+                let format_row = |(endpoint, response): &(String, pb::HashKvResponse)| {
+                    vec![
+                        endpoint.clone(),
+                        response.hash.to_string(),
+                        response.hash_revision.to_string(),
+                    ]
                 };
-                self.rows(&["ENDPOINT", "HASH", "HASH REVISION"], all.iter().map(row).collect());
+                self.print_rows(
+                    &["ENDPOINT", "HASH", "HASH REVISION"],
+                    responses.iter().map(format_row).collect(),
+                );
             }
-            OutputFormat::Protobuf => return Err(unsupported("protobuf")),
+            OutputFormat::Protobuf => return Err(unsupported_format_error("protobuf")),
         }
         Ok(())
     }
 
-    pub(crate) fn alarms(&self, r: &pb::AlarmResponse) -> PrintResult {
-        let name =
-            |alarm: i32| pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |a| a.as_str_name());
+    pub(crate) fn print_alarms(&self, response: &pb::AlarmResponse) -> PrintResult {
+        let alarm_name = |alarm: i32| {
+            pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm_type| alarm_type.as_str_name())
+        };
         match self.format {
             OutputFormat::Simple => {
-                for a in &r.alarms {
-                    print_line(&format!("memberID:{} alarm:{} ", a.member_id, name(a.alarm)));
+                for alarm in &response.alarms {
+                    print_line(&format!(
+                        "memberID:{} alarm:{} ",
+                        alarm.member_id,
+                        alarm_name(alarm.alarm)
+                    ));
                 }
                 Ok(())
             }
             OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                for a in &r.alarms {
-                    print_line(&format!("\"MemberID\" : {}", self.id(a.member_id)));
-                    print_line(&format!("\"AlarmType\" : {}", name(a.alarm)));
+                self.print_header_fields(response.header.as_ref());
+                for alarm in &response.alarms {
+                    print_line(&format!("\"MemberID\" : {}", self.format_id(alarm.member_id)));
+                    print_line(&format!("\"AlarmType\" : {}", alarm_name(alarm.alarm)));
                     print_line("");
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::message),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    fn print_encoded<M: Message>(&self, message: &M, json: impl Fn(&M) -> Json) -> PrintResult {
+    /// Prints `message` as JSON or protobuf, and fails for the table format.
+    fn print_encoded<M: Message>(&self, message: &M, to_json: impl Fn(&M) -> Json) -> PrintResult {
         match self.format {
-            OutputFormat::Json => print_line(&json(message).line()),
-            OutputFormat::Protobuf => write(&message.encode_to_vec()),
-            OutputFormat::Table => return Err(unsupported("table")),
+            OutputFormat::Json => print_line(&to_json(message).line()),
+            OutputFormat::Protobuf => write_stdout(&message.encode_to_vec()),
+            OutputFormat::Table => return Err(unsupported_format_error("table")),
             OutputFormat::Simple | OutputFormat::Fields => {
-                unreachable!("each caller prints these itself")
+                unreachable!("callers handle the simple and fields formats")
             }
         }
         Ok(())
     }
 
-    fn rows(&self, head: &[&str], rows: Vec<Vec<String>>) {
+    /// Prints rows as a table, or as comma-separated lines in the simple format.
+    fn print_rows(&self, headers: &[&str], rows: Vec<Vec<String>>) {
         if self.format == OutputFormat::Table {
-            print_line(&table(head, &rows));
+            print_line(&table(headers, &rows));
         } else {
-            rows.iter().for_each(|row| print_line(&row.join(", ")));
+            for row in &rows {
+                print_line(&row.join(", "));
+            }
         }
     }
 
-    fn header(&self, header: Option<&pb::ResponseHeader>) {
-        let h = header.cloned().unwrap_or_default();
-        print_line(&format!("\"ClusterID\" : {}", self.id(h.cluster_id)));
-        print_line(&format!("\"MemberID\" : {}", self.id(h.member_id)));
-        if h.revision > 0 {
-            print_line(&format!("\"Revision\" : {}", h.revision));
+    fn print_header_fields(&self, header: Option<&pb::ResponseHeader>) {
+        let header = header.cloned().unwrap_or_default();
+        print_line(&format!("\"ClusterID\" : {}", self.format_id(header.cluster_id)));
+        print_line(&format!("\"MemberID\" : {}", self.format_id(header.member_id)));
+        if header.revision > 0 {
+            print_line(&format!("\"Revision\" : {}", header.revision));
         }
-        print_line(&format!("\"RaftTerm\" : {}", h.raft_term));
+        print_line(&format!("\"RaftTerm\" : {}", header.raft_term));
     }
 
-    fn fields_kv(&self, prefix: &str, kv: &mvccpb::KeyValue) {
+    fn print_kv_fields(&self, prefix: &str, kv: &mvccpb::KeyValue) {
         print_line(&format!("\"{prefix}Key\" : {}", quote(&kv.key)));
         print_line(&format!("\"{prefix}CreateRevision\" : {}", kv.create_revision));
         print_line(&format!("\"{prefix}ModRevision\" : {}", kv.mod_revision));
         print_line(&format!("\"{prefix}Version\" : {}", kv.version));
         print_line(&format!("\"{prefix}Value\" : {}", quote(&kv.value)));
-        print_line(&format!("\"{prefix}Lease\" : {}", self.lease(kv.lease)));
+        print_line(&format!("\"{prefix}Lease\" : {}", self.format_lease_id(kv.lease)));
     }
 
-    fn simple_kvs(&self, kvs: &[mvccpb::KeyValue]) {
-        let mut out = Vec::new();
+    fn print_simple_kvs(&self, kvs: &[mvccpb::KeyValue]) {
+        let mut output = Vec::new();
         for kv in kvs {
             if !self.value_only {
-                out.extend(display_bytes(&kv.key, self.hex));
-                out.push(b'\n');
+                output.extend(display_bytes(&kv.key, self.use_hex));
+                output.push(b'\n');
             }
-            out.extend(display_bytes(&kv.value, self.hex));
-            out.push(b'\n');
+            output.extend(display_bytes(&kv.value, self.use_hex));
+            output.push(b'\n');
         }
-        write(&out);
+        write_stdout(&output);
     }
 
-    fn id(&self, id: u64) -> String {
-        if self.hex { format!("{id:x}") } else { id.to_string() }
+    fn format_id(&self, id: u64) -> String {
+        if self.use_hex { format!("{id:x}") } else { id.to_string() }
     }
 
-    fn lease(&self, id: i64) -> String {
-        if self.hex { format!("{id:016x}") } else { id.to_string() }
+    fn format_lease_id(&self, id: i64) -> String {
+        if self.use_hex { format!("{id:016x}") } else { id.to_string() }
     }
 }
 
-const STATUS_HEAD: [&str; 16] = [
+const STATUS_HEADERS: [&str; 16] = [
     "ENDPOINT",
     "ID",
     "VERSION",
@@ -493,54 +570,56 @@ const STATUS_HEAD: [&str; 16] = [
     "DOWNGRADE ENABLED",
 ];
 
-fn status_row(endpoint: &str, r: &pb::StatusResponse) -> Vec<String> {
-    let member = r.header.as_ref().map_or(0, |h| h.member_id);
-    let downgrade = r.downgrade_info.clone().unwrap_or_default();
-    let used = if r.db_size > 0 { r.db_size_in_use * 100 / r.db_size } else { 100 };
+fn format_status_row(endpoint: &str, response: &pb::StatusResponse) -> Vec<String> {
+    let member_id = response.header.as_ref().map_or(0, |header| header.member_id);
+    let downgrade = response.downgrade_info.clone().unwrap_or_default();
+    let used_percent =
+        if response.db_size > 0 { response.db_size_in_use * 100 / response.db_size } else { 100 };
+
     vec![
         endpoint.to_owned(),
-        format!("{member:x}"),
-        r.version.clone(),
-        r.storage_version.clone(),
-        format_bytes(r.db_size.max(0).unsigned_abs()),
-        format_bytes(r.db_size_in_use.max(0).unsigned_abs()),
-        format!("{}%", 100 - used),
-        format_bytes(r.db_size_quota.max(0).unsigned_abs()),
-        (r.leader == member).to_string(),
-        r.is_learner.to_string(),
-        r.raft_term.to_string(),
-        r.raft_index.to_string(),
-        r.raft_applied_index.to_string(),
-        r.errors.join(", "),
+        format!("{member_id:x}"),
+        response.version.clone(),
+        response.storage_version.clone(),
+        format_bytes(response.db_size.max(0).unsigned_abs()),
+        format_bytes(response.db_size_in_use.max(0).unsigned_abs()),
+        format!("{}%", 100 - used_percent),
+        format_bytes(response.db_size_quota.max(0).unsigned_abs()),
+        (response.leader == member_id).to_string(),
+        response.is_learner.to_string(),
+        response.raft_term.to_string(),
+        response.raft_index.to_string(),
+        response.raft_applied_index.to_string(),
+        response.errors.join(", "),
         downgrade.target_version,
         downgrade.enabled.to_string(),
     ]
 }
 
-fn unsupported(form: &str) -> Failure {
-    Failure::new(BAD_FEATURE, format!("{form} not supported as output format"))
+fn unsupported_format_error(format_name: &str) -> Failure {
+    Failure::new(BAD_FEATURE, format!("{format_name} not supported as output format"))
 }
 
 /// Prints a line on standard output.
 pub(crate) fn print_line(line: &str) {
-    write(format!("{line}\n").as_bytes());
+    write_stdout(format!("{line}\n").as_bytes());
 }
 
-/// Exit code that a shell shows for a program that SIGPIPE has ended.
-const BROKEN_PIPE: i32 = 128 + 13;
+/// The exit code that a shell reports for a process killed by SIGPIPE.
+const EXIT_BROKEN_PIPE: i32 = 128 + 13;
 
-/// Writes bytes to standard output. If the reader has closed the pipe, the program ends, as etcd's
-/// does. Any other error, such as a full disk, is ignored, also as in etcd.
-pub(crate) fn write(bytes: &[u8]) {
-    let mut out = Blocking(std::io::stdout().lock());
-    let written = out.write_all(bytes).and_then(|()| out.flush());
-    if written.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
-        std::process::exit(BROKEN_PIPE);
+/// Writes bytes to standard output. Like upstream, this exits the process if the reader has closed
+/// the pipe, and ignores all other errors, such as a full disk.
+pub(crate) fn write_stdout(bytes: &[u8]) {
+    let mut stdout = Blocking(std::io::stdout().lock());
+    let result = stdout.write_all(bytes).and_then(|()| stdout.flush());
+    if result.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
+        std::process::exit(EXIT_BROKEN_PIPE);
     }
 }
 
-/// Prints a line on standard error. Errors are ignored, because a closed reader must not end a
-/// command that holds a lock.
+/// Prints a line on standard error. Write errors are ignored, because a closed pipe must not
+/// terminate a command that holds a lock.
 pub(crate) fn print_error(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }

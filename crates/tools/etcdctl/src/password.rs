@@ -4,66 +4,81 @@ use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::fd::AsFd;
 
 use mainstay_env_os::Blocking;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use crate::error::Failure;
 
-/// Restores the terminal's echo when it is dropped.
-struct EchoOff<'a, F: AsFd>(&'a F, rustix::termios::Termios);
+/// Keeps terminal echo disabled until it is dropped.
+struct NoEchoGuard<'a, F: AsFd> {
+    terminal: &'a F,
+    original_settings: Termios,
+}
 
-impl<F: AsFd> Drop for EchoOff<'_, F> {
-    fn drop(&mut self) {
-        // A terminal that is closed has no echo to restore.
-        let _ = tcsetattr(self.0, OptionalActions::Now, &self.1);
+impl<'a, F: AsFd> NoEchoGuard<'a, F> {
+    /// Disables echo. Returns `None` if the file descriptor is not a terminal.
+    fn new(terminal: &'a F) -> Option<Self> {
+        let original_settings = tcgetattr(terminal).ok()?;
+
+        let mut no_echo_settings = original_settings.clone();
+        no_echo_settings.local_modes &= !LocalModes::ECHO;
+        no_echo_settings.local_modes |= LocalModes::ECHONL;
+        // Like upstream, read the password even if echo cannot be disabled.
+        let _ = tcsetattr(terminal, OptionalActions::Now, &no_echo_settings);
+
+        Some(NoEchoGuard { terminal, original_settings })
     }
 }
 
-/// Prompts for a password on the terminal, without echo. Without a terminal, a line of standard
-/// input is read.
+impl<F: AsFd> Drop for NoEchoGuard<'_, F> {
+    fn drop(&mut self) {
+        // If the terminal has been closed, there is nothing to restore.
+        let _ = tcsetattr(self.terminal, OptionalActions::Now, &self.original_settings);
+    }
+}
+
+/// Prints `prompt` and reads a password from standard input, without echo if it is a terminal.
 ///
 /// # Errors
-/// Reading failed, for this reason.
+/// Fails on an I/O error, or if standard input is at its end.
 pub(crate) fn read_password(prompt: &str) -> std::io::Result<String> {
     let stdin = std::io::stdin();
-    let mut out = std::io::stdout();
-    out.write_all(prompt.as_bytes())?;
-    out.flush()?;
-    let modes = tcgetattr(&stdin).ok();
-    let hidden = modes.map(|modes| {
-        let mut quiet = modes.clone();
-        quiet.local_modes &= !LocalModes::ECHO;
-        quiet.local_modes |= LocalModes::ECHONL;
-        // If echo cannot be turned off, prompt all the same, as etcdctl does.
-        let _ = tcsetattr(&stdin, OptionalActions::Now, &quiet);
-        EchoOff(&stdin, modes)
-    });
+    let mut stdout = std::io::stdout();
+    stdout.write_all(prompt.as_bytes())?;
+    stdout.flush()?;
+
+    let echo_guard = NoEchoGuard::new(&stdin);
     let mut line = String::new();
-    let read = stdin.lock().read_line(&mut line);
-    drop(hidden);
-    match read? {
+    let read_result = stdin.lock().read_line(&mut line);
+    drop(echo_guard);
+
+    match read_result? {
         0 => Err(std::io::Error::other("EOF")),
         _ => Ok(line.trim_end_matches(['\r', '\n']).to_owned()),
     }
 }
 
-/// Prompts for a new password twice.
+/// Prompts for a new password and its confirmation.
 pub(crate) fn read_new_password(user: &str) -> Result<String, Failure> {
-    let asked = |prompt: &str| {
+    let prompt_for_password = |prompt: &str| {
         read_password(prompt)
-            .map_err(|why| Failure::bad_args(format!("failed to ask password: {why}")))
+            .map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
     };
-    let password = asked(&format!("Password of {user}: "))?;
+
+    let password = prompt_for_password(&format!("Password of {user}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
-    let again = asked(&format!("Type password of {user} again for confirmation: "))?;
-    if password != again {
+
+    let confirmation =
+        prompt_for_password(&format!("Type password of {user} again for confirmation: "))?;
+    if password != confirmation {
         return Err(Failure::bad_args("given passwords are different"));
     }
     Ok(password)
 }
 
-/// Returns the first word of standard input (`--interactive=false`).
+/// Reads the first word of standard input, which is the password with `--interactive=false`.
+// RENAME first_word=read_first_word
 pub(crate) fn first_word() -> String {
     let mut word = Vec::new();
     for byte in Blocking(std::io::stdin().lock()).bytes() {

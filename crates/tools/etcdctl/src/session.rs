@@ -1,26 +1,26 @@
-//! Global flags of one run, and the connections that they describe.
+//! Creates cluster connections from the global flags, and applies timeouts and retries to calls.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mainstay_cli::etcdctl::{Global, MakeMirror};
 use mainstay_client::{Client, ConnectError, Login, Options};
 use mainstay_dial::dns::Dns;
 
 use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
 use crate::output::{Printer, print_error};
 use crate::password;
-use mainstay_cli::etcdctl::{Global, MakeMirror};
 
-/// Pause before a call or a stream is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Default timeout of gRPC for a connection attempt, and for the reply to a ping.
-const GRPC_TIMEOUT: Duration = Duration::from_secs(20);
+/// The delay before a call or a stream is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// gRPC's default timeout for a connection attempt and for a keepalive ping.
+const DEFAULT_GRPC_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One run of the program: its global flags, output and endpoints.
+/// The state of one etcdctl invocation: global flags, output format, endpoints and credentials.
 pub(crate) struct Session {
     pub(crate) flags: Global,
-    /// Whether the user has given `--command-timeout`. Long commands ignore its default.
+    /// Whether `--command-timeout` was set explicitly. Long-running commands ignore its default.
     pub(crate) has_command_timeout: bool,
     pub(crate) printer: Printer,
     endpoints: Vec<String>,
@@ -28,9 +28,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Checks the global flags, and finds the endpoints.
+    /// Validates the global flags, and resolves the endpoints and credentials.
     pub(crate) async fn new(flags: Global, has_command_timeout: bool) -> Result<Session, Failure> {
         let printer = Printer::new(&flags.write_out, flags.hex)?;
+
         for (name, path) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)]
         {
             if path.as_deref() == Some(Path::new("")) {
@@ -45,26 +46,29 @@ impl Session {
                 flags.cert.unwrap_or_default().display()
             )));
         }
-        let endpoints = endpoints(&flags).await?;
-        let login = login(&flags)?;
+
+        let endpoints = resolve_endpoints(&flags).await?;
+        let login = resolve_login(&flags)?;
         Ok(Session { flags, has_command_timeout, printer, endpoints, login })
     }
 
     /// Returns a session for the destination of `make-mirror`.
+    // RENAME destination=for_mirror_destination
     pub(crate) async fn destination(
         &self,
         endpoints: &str,
-        line: &MakeMirror,
+        args: &MakeMirror,
     ) -> Result<Session, Failure> {
-        let path = |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
+        let non_empty_path =
+            |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
         let flags = Global {
             endpoints: endpoints.split(',').map(str::to_owned).collect(),
-            cert: path(&line.dest_cert),
-            key: path(&line.dest_key),
-            cacert: path(&line.dest_cacert),
-            insecure_transport: line.dest_insecure_transport,
-            user: line.dest_user.clone(),
-            password: line.dest_password.clone(),
+            cert: non_empty_path(&args.dest_cert),
+            key: non_empty_path(&args.dest_key),
+            cacert: non_empty_path(&args.dest_cacert),
+            insecure_transport: args.dest_insecure_transport,
+            user: args.dest_user.clone(),
+            password: args.dest_password.clone(),
             discovery_srv: String::new(),
             auth_jwt_token: String::new(),
             ..self.flags.clone()
@@ -77,122 +81,131 @@ impl Session {
         self.endpoints.clone()
     }
 
-    /// Returns a client of the whole cluster, whose calls go to an endpoint that answers.
+    /// Connects to the cluster. The client sends its calls to any endpoint that responds.
+    // RENAME client=connect_to_cluster
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
-        self.connect_any(&self.endpoints).await.map_err(not_connected)
+        self.connect_any(&self.endpoints).await.map_err(map_connect_error)
     }
 
-    /// Returns a client of a single endpoint.
+    /// Connects to a single endpoint, retrying until the command timeout expires.
+    // RENAME connect=connect_to_endpoint
     pub(crate) async fn connect(&self, endpoint: &str) -> Result<Client, Failure> {
-        self.connect_any(&[endpoint.to_owned()]).await.map_err(not_connected)
+        self.connect_any(&[endpoint.to_owned()]).await.map_err(map_connect_error)
     }
 
-    /// Tries once to connect.
+    /// Makes a single attempt to connect to `endpoint`.
     pub(crate) async fn try_connect(&self, endpoint: &str) -> Result<Client, ConnectError> {
         Client::connect(endpoint, &self.options()).await
     }
 
-    /// Tries all endpoints until one answers or the command's timeout has passed, as Go's client
-    /// does.
+    /// Like the Go client, tries all endpoints until one responds or the command timeout expires.
     async fn connect_any(&self, endpoints: &[String]) -> Result<Client, ConnectError> {
         let timeout = self.flags.command_timeout;
-        let reached = Client::connect_to_any(endpoints, &self.options(), timeout).await;
-        if let Err(ConnectError::Unreachable(failed)) = &reached {
-            start_log();
-            for (endpoint, error) in failed {
+        let result = Client::connect_to_any(endpoints, &self.options(), timeout).await;
+        if let Err(ConnectError::Unreachable(endpoint_errors)) = &result {
+            init_logging();
+            for (endpoint, error) in endpoint_errors {
                 tracing::warn!(endpoint, error, "cannot use the endpoint");
             }
         }
-        reached
+        result
     }
 
-    /// Returns whether a call or a stream that ended with `status` may be retried. If so, a short
-    /// pause has already passed.
+    /// Returns whether a call or stream that failed with `status` may be retried. If so, this
+    /// sleeps briefly before returning, so the caller can retry immediately.
     pub(crate) async fn can_resume(&self, client: &Client, status: &tonic::Status) -> bool {
         if !client.can_resume(status).await {
             return false;
         }
+
         let cause = std::error::Error::source(status).and_then(|cause| cause.downcast_ref());
         if matches!(cause, Some(ConnectError::Unreachable(_))) {
-            start_log();
+            init_logging();
             tracing::warn!(error = status.message(), "waiting for an endpoint");
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+
+        tokio::time::sleep(RETRY_DELAY).await;
         true
     }
 
-    /// Retries a call, on another member if necessary, until it succeeds or fails for good. Only
-    /// for idempotent calls.
+    /// Retries a call, on another member if necessary, until it succeeds or fails permanently.
+    /// The call must be idempotent.
     pub(crate) async fn retry<T>(
         &self,
         client: &Client,
-        ask: impl AsyncFn() -> Result<T, tonic::Status>,
+        send_request: impl AsyncFn() -> Result<T, tonic::Status>,
     ) -> Result<T, Failure> {
         loop {
-            match ask().await {
+            match send_request().await {
                 Err(status) if self.can_resume(client, &status).await => {}
-                answer => return Ok(answer?),
+                result => return Ok(result?),
             }
         }
     }
 
+    /// Builds the client options from the global flags.
+    // RENAME options=client_options
     pub(crate) fn options(&self) -> Options {
-        let line = &self.flags;
-        let or = |n: i64, otherwise| if n > 0 { n as usize } else { otherwise };
+        let flags = &self.flags;
+        let limit_or_default =
+            |limit: i64, default_limit| if limit > 0 { limit as usize } else { default_limit };
         let defaults = Options::default();
-        // For Go's client a timeout of 0 means that none is set.
-        let timeout = |given| match given {
-            Duration::ZERO => GRPC_TIMEOUT,
-            given => given,
+        // The Go client treats a timeout of 0 as unset.
+        let timeout_or_default = |duration| match duration {
+            Duration::ZERO => DEFAULT_GRPC_TIMEOUT,
+            duration => duration,
         };
+
         let options = Options {
-            dial_timeout: timeout(line.dial_timeout),
-            keepalive_time: line.keepalive_time,
-            keepalive_timeout: timeout(line.keepalive_timeout),
-            send_bytes_max: or(line.max_request_bytes, defaults.send_bytes_max),
-            receive_bytes_max: or(line.max_recv_bytes, defaults.receive_bytes_max),
-            wants_tls: !line.insecure_transport,
-            ca_file: line.cacert.clone(),
-            identity: line.cert.clone().zip(line.key.clone()),
-            skip_verify: line.insecure_skip_tls_verify,
+            dial_timeout: timeout_or_default(flags.dial_timeout),
+            keepalive_time: flags.keepalive_time,
+            keepalive_timeout: timeout_or_default(flags.keepalive_timeout),
+            send_bytes_max: limit_or_default(flags.max_request_bytes, defaults.send_bytes_max),
+            receive_bytes_max: limit_or_default(flags.max_recv_bytes, defaults.receive_bytes_max),
+            wants_tls: !flags.insecure_transport,
+            ca_file: flags.cacert.clone(),
+            identity: flags.cert.clone().zip(flags.key.clone()),
+            skip_verify: flags.insecure_skip_tls_verify,
             // A forged DNS reply could name any host, so the certificate must be valid for the
             // domain itself.
-            server_name: Some(&line.discovery_srv)
-                .filter(|domain| !domain.is_empty() && !line.insecure_discovery)
+            server_name: Some(&flags.discovery_srv)
+                .filter(|domain| !domain.is_empty() && !flags.insecure_discovery)
                 .cloned(),
             login: self.login.clone(),
             uses_proxy_variables: true,
             ..Default::default()
         };
+
         let requires_tls = self.login.is_some() && options.have_tls(&self.endpoints);
         Options { requires_tls, ..options }
     }
 
-    /// Runs a short command within `--command-timeout`.
+    /// Awaits `call`, failing if it takes longer than `--command-timeout`.
     pub(crate) async fn with_command_timeout<T>(
         &self,
-        work: impl Future<Output = Result<T, tonic::Status>>,
+        call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, Failure> {
-        Ok(self.call(work).await?)
+        Ok(self.call(call).await?)
     }
 
-    /// Like [`Session::with_command_timeout`], for callers that act on the kind of the error.
+    /// Like [`Session::with_command_timeout`], but returns the gRPC status for callers to inspect.
+    // RENAME call=call_with_timeout
     pub(crate) async fn call<T>(
         &self,
-        work: impl Future<Output = Result<T, tonic::Status>>,
+        call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, tonic::Status> {
-        let result = tokio::time::timeout(self.flags.command_timeout, work).await;
+        let result = tokio::time::timeout(self.flags.command_timeout, call).await;
         result.map_err(|_| tonic::Status::deadline_exceeded("context deadline exceeded"))?
     }
 }
 
-/// Starts the log on standard error, as etcd's client does.
-fn start_log() {
-    // The log may run already. Without a log nothing is printed.
+/// Enables logging to standard error, which is where the Go client logs too.
+fn init_logging() {
+    // Logging may already be initialized. Any other error only means that nothing is logged.
     let _ = mainstay_logging::init(&mainstay_logging::Settings::default());
 }
 
-fn not_connected(error: ConnectError) -> Failure {
+fn map_connect_error(error: ConnectError) -> Failure {
     match error {
         ConnectError::Refused(status) => Failure { code: BAD_CONNECTION, ..status.into() },
         ConnectError::Transport(_)
@@ -206,49 +219,55 @@ fn not_connected(error: ConnectError) -> Failure {
     }
 }
 
-/// Returns the endpoints from the records of `--discovery-srv`, else those of `--endpoints`,
-/// trimmed.
-async fn endpoints(line: &Global) -> Result<Vec<String>, Failure> {
-    let domain = line.discovery_srv.as_str();
-    let mut found = Vec::new();
+/// Returns the endpoints discovered through `--discovery-srv`, or else those in `--endpoints`.
+async fn resolve_endpoints(flags: &Global) -> Result<Vec<String>, Failure> {
+    let domain = flags.discovery_srv.as_str();
+    let mut endpoints = Vec::new();
     if !domain.is_empty() {
-        let asked = Dns::from_machine().endpoints(domain, line.discovery_srv_name.as_str()).await;
-        found = asked.map_err(|error| Failure::error(error.to_string()))?;
+        let lookup_result =
+            Dns::from_machine().endpoints(domain, flags.discovery_srv_name.as_str()).await;
+        endpoints = lookup_result.map_err(|error| Failure::error(error.to_string()))?;
     }
-    if !line.insecure_discovery {
-        found.retain(|endpoint| {
-            let is_plain = endpoint.starts_with("http://");
-            if is_plain {
+
+    if !flags.insecure_discovery {
+        endpoints.retain(|endpoint| {
+            let is_plaintext = endpoint.starts_with("http://");
+            if is_plaintext {
                 print_error(&format!("ignoring discovered insecure endpoint {endpoint:?}"));
             }
-            !is_plain
+            !is_plaintext
         });
     }
-    if found.is_empty() {
-        // etcdctl reads one line of CSV. Docker leaves the quotes of an `--env-file` in a variable.
-        let all = line.endpoints.join(",");
-        let first = all.trim_start().lines().next().unwrap_or_default();
-        found = first.split(',').map(|text| text.trim().trim_matches('"').to_owned()).collect();
+
+    if endpoints.is_empty() {
+        // Upstream parses the value as one line of CSV, which strips quotes. That matters because
+        // Docker keeps the quotes around values in an `--env-file`.
+        let endpoint_list = flags.endpoints.join(",");
+        let first_line = endpoint_list.trim_start().lines().next().unwrap_or_default();
+        endpoints =
+            first_line.split(',').map(|field| field.trim().trim_matches('"').to_owned()).collect();
     }
-    Ok(found)
+    Ok(endpoints)
 }
 
-/// Returns the login that the flags describe. A token takes precedence over a password. For a name
-/// without a password, the user is prompted.
-fn login(line: &Global) -> Result<Option<Login>, Failure> {
-    let token = line.auth_jwt_token.as_str();
+/// Returns the credentials from the flags. A token takes precedence over a password. Prompts for
+/// the password if only a user name is given.
+fn resolve_login(flags: &Global) -> Result<Option<Login>, Failure> {
+    let token = flags.auth_jwt_token.as_str();
     if !token.is_empty() {
         return Ok(Some(Login::Token(token.to_owned())));
     }
-    let user = line.user.as_str();
-    let password = line.password.as_str();
+
+    let user = flags.user.as_str();
+    let password = flags.password.as_str();
     let (user, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),
         _ if !password.is_empty() => (user, password.to_owned()),
         Some((user, password)) => (user, password.to_owned()),
         None => (
             user,
-            password::read_password("Password: ").map_err(|why| Failure::error(why.to_string()))?,
+            password::read_password("Password: ")
+                .map_err(|error| Failure::error(error.to_string()))?,
         ),
     };
     Ok(Some(Login::Password { user: user.to_owned(), password }))

@@ -1,5 +1,7 @@
-//! Command `snapshot save`, which writes a complete file or none. `snapshot status`, `snapshot
-//! restore` and `defrag --data-dir` of older releases run etcdutl's code.
+//! The `snapshot save` command, which writes either a complete file or none at all.
+//!
+//! The deprecated `snapshot status`, `snapshot restore` and `defrag --data-dir` commands are also
+//! here, and delegate to etcdutl.
 
 mod uncached;
 
@@ -26,44 +28,53 @@ use crate::output::{print_error, print_line};
 use crate::session::Session;
 pub(crate) use uncached::Uncached;
 
-/// Length of the checksum behind the db, in bytes.
-const TRAILER: usize = 32;
+/// The length in bytes of the SHA-256 checksum that follows the database in a snapshot.
+const CHECKSUM_LEN: usize = 32;
 
 /// Writes a snapshot of one endpoint to a file.
-pub(crate) async fn save(session: &Session, line: &SnapshotFile) -> Result<(), Failure> {
-    let [path] = line.args.as_slice() else {
+pub(crate) async fn run_snapshot_save(
+    session: &Session,
+    args: &SnapshotFile,
+) -> Result<(), Failure> {
+    let [path] = args.args.as_slice() else {
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };
     let endpoints = session.endpoints();
     let [endpoint] = endpoints.as_slice() else {
-        return Err(invalid_snapshot(format!(
+        return Err(snapshot_error(format!(
             "snapshot must be requested to one selected node, not multiple [{}]",
             endpoints.join(" ")
         )));
     };
-    // Log etcd's lines to standard error. An error only means that nothing is logged.
+
+    // Emit the same log lines as upstream. If this fails, the snapshot is saved without logging.
     let _ = mainstay_logging::init(&Settings::default());
+
     let path = PathBuf::from(path);
-    let mut part = path.clone().into_os_string();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let keys = Keys::new(line.encryption_provider_config.as_deref());
+    let mut temp_path = path.clone().into_os_string();
+    temp_path.push(".part");
+    let temp_path = PathBuf::from(temp_path);
+    let keys = Keys::new(args.encryption_provider_config.as_deref());
     keys.check().map_err(|error| Failure::error(error.to_string()))?;
-    let saved = match session.has_command_timeout {
-        false => receive(session, endpoint, &part, &keys).await,
-        true => {
-            let timeout = session.flags.command_timeout;
-            let received =
-                tokio::time::timeout(timeout, receive(session, endpoint, &part, &keys)).await;
-            received.unwrap_or_else(|_| Err(invalid_snapshot("context deadline exceeded")))
-        }
+
+    let download = download_snapshot(session, endpoint, &temp_path, &keys);
+    let download_result = if session.has_command_timeout {
+        tokio::time::timeout(session.flags.command_timeout, download)
+            .await
+            .unwrap_or_else(|_| Err(snapshot_error("context deadline exceeded")))
+    } else {
+        download.await
     };
-    let saved = saved.and_then(|version| finish(&part, &path).map(|()| version));
-    if saved.is_err() {
+    let save_result = match download_result {
+        Ok(version) => rename_durably(&temp_path, &path).map(|()| version),
+        Err(failure) => Err(failure),
+    };
+    if save_result.is_err() {
         // An incomplete file must not be mistaken for a snapshot.
-        let _ = fs::remove_file(&part);
+        let _ = fs::remove_file(&temp_path);
     }
-    let version = saved?;
+    let version = save_result?;
+
     info!(path = %path.display(), "saved");
     print_line(&format!("Snapshot saved at {}", path.display()));
     if !version.is_empty() {
@@ -72,155 +83,179 @@ pub(crate) async fn save(session: &Session, line: &SnapshotFile) -> Result<(), F
     Ok(())
 }
 
-fn invalid_snapshot(why: impl Into<String>) -> Failure {
-    Failure::new(INTERRUPTED, why)
+fn snapshot_error(reason: impl Into<String>) -> Failure {
+    Failure::new(INTERRUPTED, reason)
 }
 
-/// Writes a snapshot to `part`, checks its checksum, and returns the storage version.
-async fn receive(
+/// Downloads a snapshot to `temp_path`, verifies its checksum, and returns the storage version.
+async fn download_snapshot(
     session: &Session,
     endpoint: &str,
-    part: &Path,
+    temp_path: &Path,
     keys: &Keys,
 ) -> Result<String, Failure> {
-    let file = Uncached::create(part).map_err(|error| {
-        let part = part.display();
-        invalid_snapshot(format!("could not open {part} (open {part}: {})", go_text(&error)))
+    let file = Uncached::create(temp_path).map_err(|error| {
+        let temp_path = temp_path.display();
+        snapshot_error(format!(
+            "could not open {temp_path} (open {temp_path}: {})",
+            format_os_error(&error)
+        ))
     })?;
-    info!(path = %part.display(), "created temporary db file");
-    let begun = Instant::now();
-    let client = session.client().await.map_err(|f| Failure { code: INTERRUPTED, ..f })?;
+    info!(path = %temp_path.display(), "created temporary db file");
+
+    let start_time = Instant::now();
+    let client =
+        session.client().await.map_err(|failure| Failure { code: INTERRUPTED, ..failure })?;
+    let to_rpc_error = |status: tonic::Status| snapshot_error(status_text(&status));
     let mut stream = client
         .maintenance()
         .snapshot(pb::SnapshotRequest {})
         .await
-        .map_err(|s| invalid_snapshot(status_text(&s)))?
+        .map_err(to_rpc_error)?
         .into_inner();
     info!(endpoint, "fetching snapshot");
-    let could_not = |error: io::Error| {
-        let why = format!("write {}: {}", part.display(), go_text(&error));
-        invalid_snapshot(format!("could not write snapshot: {why}"))
+
+    let to_write_error = |error: io::Error| {
+        let reason = format!("write {}: {}", temp_path.display(), format_os_error(&error));
+        snapshot_error(format!("could not write snapshot: {reason}"))
     };
-    let mut sum = TrailingSum::new();
+    let mut verifier = ChecksumVerifier::new();
     let mut version = String::new();
-    let mut received = 0;
-    let mut next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
-    // Reserve the space now, so that a full disk is reported at once.
-    let all =
-        next.as_ref().map_or(0, |it| (it.blob.len() as u64).saturating_add(it.remaining_bytes));
-    file.reserve(all.saturating_add(TRAILER as u64)).map_err(could_not)?;
-    let mut file = keys.writer(file).map_err(could_not)?;
+    let mut received_bytes = 0;
+    let mut next_chunk = stream.message().await.map_err(to_rpc_error)?;
+
+    // Reserve the space up front, so that a full disk is reported immediately.
+    let db_size = next_chunk
+        .as_ref()
+        .map_or(0, |chunk| (chunk.blob.len() as u64).saturating_add(chunk.remaining_bytes));
+    file.reserve(db_size.saturating_add(CHECKSUM_LEN as u64)).map_err(to_write_error)?;
+    let mut writer = keys.writer(file).map_err(to_write_error)?;
+
     let progress = progress::bytes("receiving", 0, ProgressDrawTarget::stderr());
-    while let Some(piece) = next {
-        file.write_all(&piece.blob).map_err(could_not)?;
-        sum.update(&piece.blob);
-        received += piece.blob.len() as u64;
-        if !piece.version.is_empty() {
-            version = piece.version;
+    while let Some(chunk) = next_chunk {
+        writer.write_all(&chunk.blob).map_err(to_write_error)?;
+        verifier.update(&chunk.blob);
+        received_bytes += chunk.blob.len() as u64;
+        if !chunk.version.is_empty() {
+            version = chunk.version;
         }
-        progress.set_length(received.saturating_add(piece.remaining_bytes));
-        progress.set_position(received);
-        next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
+        progress.set_length(received_bytes.saturating_add(chunk.remaining_bytes));
+        progress.set_position(received_bytes);
+        next_chunk = stream.message().await.map_err(to_rpc_error)?;
     }
     progress.finish_and_clear();
-    if received % 512 != TRAILER as u64 {
-        return Err(invalid_snapshot(format!(
-            "sha256 checksum not found [bytes: {received}]: the stream ended early; try again"
+
+    // The database size is a multiple of 512 bytes, so the remainder must be the checksum.
+    if received_bytes % 512 != CHECKSUM_LEN as u64 {
+        return Err(snapshot_error(format!(
+            "sha256 checksum not found [bytes: {received_bytes}]: the stream ended early; try again"
         )));
     }
-    if !sum.matches() {
-        return Err(invalid_snapshot("the snapshot does not match its checksum; try again"));
+    if !verifier.verify() {
+        return Err(snapshot_error("the snapshot does not match its checksum; try again"));
     }
-    let file = file.finish().and_then(Uncached::end).map_err(could_not)?;
+
+    let file = writer.finish().and_then(Uncached::end).map_err(to_write_error)?;
     file.sync_all().map_err(|error| {
-        invalid_snapshot(format!("could not fsync snapshot: {}", go_text(&error)))
+        snapshot_error(format!("could not fsync snapshot: {}", format_os_error(&error)))
     })?;
     info!(
         endpoint,
-        size = format_bytes(received),
-        took = format_duration(begun.elapsed()),
+        size = format_bytes(received_bytes),
+        took = format_duration(start_time.elapsed()),
         "etcd-version" = version,
-        revision = mainstay_snapshot_file::revision(&OsDisk::new(), part).ok(),
+        revision = mainstay_snapshot_file::revision(&OsDisk::new(), temp_path).ok(),
         "fetched snapshot"
     );
     Ok(version)
 }
 
-/// Formats an error of the system as Go prints it.
-fn go_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    let Some((text, _)) = text.split_once(" (os error") else { return text };
-    let mut letters = text.chars();
-    letters.next().map(|first| first.to_lowercase().chain(letters).collect()).unwrap_or_default()
+/// Formats an OS error as Go does: starting in lowercase, and without the error number.
+fn format_os_error(error: &io::Error) -> String {
+    let message = error.to_string();
+    let Some((message, _)) = message.split_once(" (os error") else { return message };
+    let mut chars = message.chars();
+    chars
+        .next()
+        .map(|first_char| first_char.to_lowercase().chain(chars).collect())
+        .unwrap_or_default()
 }
 
-fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
-    fs::rename(part, path).map_err(|error| {
-        let part = part.display();
+/// Renames the temporary file to its final path, and syncs the directory.
+fn rename_durably(temp_path: &Path, path: &Path) -> Result<(), Failure> {
+    fs::rename(temp_path, path).map_err(|error| {
+        let temp_path = temp_path.display();
         let path = path.display();
-        let why = format!("rename {part} {path}: {}", go_text(&error));
-        invalid_snapshot(format!("could not rename {part} to {path} ({why})"))
+        let reason = format!("rename {temp_path} {path}: {}", format_os_error(&error));
+        snapshot_error(format!("could not rename {temp_path} to {path} ({reason})"))
     })?;
-    let directory = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+
+    let directory =
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     mainstay_env_os::sync_directory_if_supported(directory).map_err(|error| {
-        invalid_snapshot(format!("could not fsync {}: {}", directory.display(), go_text(&error)))
+        snapshot_error(format!(
+            "could not fsync {}: {}",
+            directory.display(),
+            format_os_error(&error)
+        ))
     })
 }
 
-/// Runs `snapshot status`, as 3.5 had it.
-pub(crate) fn status(session: &Session, line: &SnapshotFile) -> Result<(), Failure> {
+/// Runs `snapshot status`, which is kept for compatibility with etcdctl 3.5.
+pub(crate) fn run_snapshot_status(session: &Session, args: &SnapshotFile) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl snapshot status` instead.\n");
-    run_etcdutl(|run| {
-        run.set_format(&session.flags.write_out)?;
-        etcdutl::snapshot::status(line, run)
+    run_etcdutl(|context| {
+        context.set_format(&session.flags.write_out)?;
+        etcdutl::snapshot::status(args, context)
     })
 }
 
-/// Runs `snapshot restore`, as 3.5 had it.
-pub(crate) fn restore(line: &Restore) -> Result<(), Failure> {
+/// Runs `snapshot restore`, which is kept for compatibility with etcdctl 3.5.
+pub(crate) fn run_snapshot_restore(args: &Restore) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl snapshot restore` instead.\n");
-    run_etcdutl(|run| etcdutl::snapshot::restore(line, run))
+    run_etcdutl(|context| etcdutl::snapshot::restore(args, context))
 }
 
-/// Runs `defrag --data-dir`, as 3.5 had it.
-pub(crate) fn defrag(data_dir: &Path) -> Result<(), Failure> {
+/// Runs `defrag --data-dir`, which is kept for compatibility with etcdctl 3.5.
+pub(crate) fn run_offline_defrag(data_dir: &Path) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl defrag` instead.\n");
-    run_etcdutl(|run| etcdutl::defrag::run(data_dir, run))
+    run_etcdutl(|context| etcdutl::defrag::run(data_dir, context))
 }
 
-/// Runs a command of etcdutl.
+/// Runs an etcdutl command in this process, and converts its error.
 pub(crate) fn run_etcdutl(
     command: impl FnOnce(&mut Context<'_>) -> Result<(), etcdutl::Failure>,
 ) -> Result<(), Failure> {
-    let mut out = io::stdout();
-    let mut log = io::stderr();
-    let mut run = Context::new(Arc::new(OsDisk::new()), &mut out, &mut log);
-    command(&mut run).map_err(|failure| {
+    let mut stdout = io::stdout();
+    let mut stderr = io::stderr();
+    let mut context = Context::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    command(&mut context).map_err(|failure| {
         let etcdutl::Failure { code, message, usage } = failure;
         Failure { code, message, usage }
     })
 }
 
-/// Checks that the last 32 bytes are the SHA-256 of all bytes before.
-struct TrailingSum {
-    sum: digest::Context,
+/// Verifies that the last 32 bytes of a stream are the SHA-256 of all preceding bytes.
+struct ChecksumVerifier {
+    hasher: digest::Context,
+    /// The most recent bytes, which are not hashed yet because they may be the checksum.
     tail: Vec<u8>,
 }
 
-impl TrailingSum {
-    fn new() -> TrailingSum {
-        TrailingSum { sum: digest::Context::new(&SHA256), tail: Vec::new() }
+impl ChecksumVerifier {
+    fn new() -> ChecksumVerifier {
+        ChecksumVerifier { hasher: digest::Context::new(&SHA256), tail: Vec::new() }
     }
 
     fn update(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
-        let sure = self.tail.len().saturating_sub(TRAILER);
-        self.sum.update(&self.tail[..sure]);
-        self.tail.drain(..sure);
+        let data_len = self.tail.len().saturating_sub(CHECKSUM_LEN);
+        self.hasher.update(&self.tail[..data_len]);
+        self.tail.drain(..data_len);
     }
 
-    fn matches(self) -> bool {
-        self.sum.finish().as_ref() == self.tail
+    fn verify(self) -> bool {
+        self.hasher.finish().as_ref() == self.tail
     }
 }
 
@@ -229,18 +264,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_trailer_is_found_however_the_bytes_are_cut() {
+    fn snapshot_checksum_is_verified_for_any_chunk_size() {
         let body = vec![7u8; 1000];
-        let mut all = body.clone();
-        all.extend_from_slice(digest::digest(&SHA256, &body).as_ref());
-        for cut in [1, 7, 31, 32, 33, 500, 2000] {
-            let mut sum = TrailingSum::new();
-            all.chunks(cut).for_each(|c| sum.update(c));
-            assert!(sum.matches(), "cut at {cut}");
+        let mut snapshot = body.clone();
+        snapshot.extend_from_slice(digest::digest(&SHA256, &body).as_ref());
+
+        for chunk_size in [1, 7, 31, 32, 33, 500, 2000] {
+            let mut verifier = ChecksumVerifier::new();
+            for chunk in snapshot.chunks(chunk_size) {
+                verifier.update(chunk);
+            }
+            assert!(verifier.verify(), "chunk size {chunk_size}");
         }
-        all[3] ^= 1;
-        let mut sum = TrailingSum::new();
-        sum.update(&all);
-        assert!(!sum.matches());
+
+        snapshot[3] ^= 1;
+        let mut verifier = ChecksumVerifier::new();
+        verifier.update(&snapshot);
+        assert!(!verifier.verify());
     }
 }

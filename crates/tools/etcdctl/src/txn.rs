@@ -1,152 +1,188 @@
-//! Command `txn`: comparisons, a blank line, operations, a blank line, operations, a blank line.
+//! The `txn` command, which reads a transaction from standard input.
+//!
+//! The input has three sections, each terminated by a blank line: the comparisons, the operations
+//! to run on success, and the operations to run on failure.
 
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt as _;
 
+use mainstay_cli::args;
+use mainstay_cli::etcdctl::{Command, Etcdctl, Txn};
+use mainstay_cli::quote::{quote, unquote};
 use mainstay_env_os::Blocking;
 use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
 use crate::error::{Failure, INVALID_INPUT, parse_int};
-use crate::kv::{delete_request, lease_id, put_request, range_request};
+use crate::kv::{build_delete_request, build_put_request, build_range_request, parse_lease_id};
 use crate::output::print_line;
 use crate::session::Session;
-use mainstay_cli::args;
-use mainstay_cli::etcdctl::{Command, Etcdctl, Txn};
-use mainstay_cli::quote::{quote, unquote};
 
-pub(crate) async fn run(session: &Session, line: &Txn) -> Result<(), Failure> {
-    if !line.surplus.args.is_empty() {
+pub(crate) async fn run(session: &Session, args: &Txn) -> Result<(), Failure> {
+    if !args.surplus.args.is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
-    let request = read(&mut Blocking(std::io::stdin().lock()), line.interactive)?;
+
+    let request = read_txn(&mut Blocking(std::io::stdin().lock()), args.interactive)?;
     let client = session.client().await?;
-    let answer = client.kv().txn(request).await?.into_inner();
-    session.printer.txn(&answer)
+    let response = client.kv().txn(request).await?.into_inner();
+    session.printer.print_txn(&response)
 }
 
-fn read(input: &mut dyn BufRead, prompts: bool) -> Result<pb::TxnRequest, Failure> {
-    let prompt = |text: &str| {
-        if prompts {
+fn read_txn(input: &mut dyn BufRead, is_interactive: bool) -> Result<pb::TxnRequest, Failure> {
+    let print_prompt = |text: &str| {
+        if is_interactive {
             print_line(text);
         }
     };
-    prompt("compares:");
-    let compare = section(input, parse_compare)?;
-    prompt("success requests (get, put, del):");
-    let success = section(input, parse_op)?;
-    prompt("failure requests (get, put, del):");
-    let failure = section(input, parse_op)?;
-    Ok(pb::TxnRequest { compare, success, failure })
+
+    print_prompt("compares:");
+    let comparisons = read_section(input, parse_compare)?;
+    print_prompt("success requests (get, put, del):");
+    let success_ops = read_section(input, parse_op)?;
+    print_prompt("failure requests (get, put, del):");
+    let failure_ops = read_section(input, parse_op)?;
+    Ok(pb::TxnRequest { compare: comparisons, success: success_ops, failure: failure_ops })
 }
 
-fn section<T>(
+/// Parses each line up to the next blank line. Fails if the input ends before that.
+fn read_section<T>(
     input: &mut dyn BufRead,
-    parse: impl Fn(&[u8]) -> Result<T, Failure>,
+    parse_line: impl Fn(&[u8]) -> Result<T, Failure>,
 ) -> Result<Vec<T>, Failure> {
-    let mut found = Vec::new();
+    let mut items = Vec::new();
     loop {
         let mut line = Vec::new();
-        let read = input.read_until(b'\n', &mut line);
-        let read = read.map_err(|e| Failure::new(INVALID_INPUT, e.to_string()))?;
-        if read == 0 {
+        let bytes_read = input
+            .read_until(b'\n', &mut line)
+            .map_err(|error| Failure::new(INVALID_INPUT, error.to_string()))?;
+        if bytes_read == 0 {
             return Err(Failure::new(INVALID_INPUT, "EOF"));
         }
+
         let line = line.trim_ascii();
         if line.is_empty() {
-            return Ok(found);
+            return Ok(items);
         }
-        found.push(parse(line)?);
+        items.push(parse_line(line)?);
     }
 }
 
 /// Parses `TARGET("KEY") OP "VALUE"`.
 fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, Failure> {
     let line = String::from_utf8_lossy(bytes);
-    let bad = |text: String| Failure::new(INVALID_INPUT, text);
-    let at = bytes.iter().position(|byte| *byte == b'(');
-    let at = at.ok_or_else(|| bad(format!("malformed comparison: {line}")))?;
-    let target = String::from_utf8_lossy(&bytes[..at]);
-    let (key, op, value) = parts(&bytes[at + 1..]);
-    let (Some(key), Some(op), Some(value)) = (&key, &op, &value) else {
-        let shown = |part: &Option<Vec<u8>>| quote(part.as_deref().unwrap_or_default());
-        let key = shown(&key);
-        let op = op.unwrap_or_default();
-        let value = shown(&value);
-        return Err(bad(format!("malformed comparison: {line}; got {target}({key}) {op} {value}")));
+    let invalid_input_error = |message: String| Failure::new(INVALID_INPUT, message);
+    let Some(paren_index) = bytes.iter().position(|byte| *byte == b'(') else {
+        return Err(invalid_input_error(format!("malformed comparison: {line}")));
     };
-    let text = String::from_utf8_lossy(value);
-    let number =
-        || parse_int(&text, 10).map_err(|_| bad(format!("invalid txn compare request: {line}")));
-    let (target, union) = match &*target {
-        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
-        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
-        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
+    let target = String::from_utf8_lossy(&bytes[..paren_index]);
+
+    let CompareParts { key, operator, value } = split_compare(&bytes[paren_index + 1..]);
+    let (Some(key), Some(operator), Some(value)) = (&key, &operator, &value) else {
+        let quote_part = |part: &Option<Vec<u8>>| quote(part.as_deref().unwrap_or_default());
+        let key = quote_part(&key);
+        let operator = operator.unwrap_or_default();
+        let value = quote_part(&value);
+        return Err(invalid_input_error(format!(
+            "malformed comparison: {line}; got {target}({key}) {operator} {value}"
+        )));
+    };
+
+    let value_text = String::from_utf8_lossy(value);
+    let parse_number = || {
+        parse_int(&value_text, 10)
+            .map_err(|_| invalid_input_error(format!("invalid txn compare request: {line}")))
+    };
+    let (target, target_union) = match &*target {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(parse_number()?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(parse_number()?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(parse_number()?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.clone().into())),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(lease_id(&text)?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(parse_lease_id(&value_text)?)),
         other => {
             let message = format!("malformed comparison: {line} (unknown target {other})");
-            return Err(bad(message));
+            return Err(invalid_input_error(message));
         }
     };
-    let result = match &**op {
+
+    let result = match &**operator {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         "<" => CompareResult::Less,
         ">" => CompareResult::Greater,
-        // etcdctl's client panics here.
-        other => return Err(bad(format!("malformed comparison: {line} (unknown result {other})"))),
+        // Upstream panics on an unknown operator.
+        other => {
+            return Err(invalid_input_error(format!(
+                "malformed comparison: {line} (unknown result {other})"
+            )));
+        }
     };
+
     Ok(pb::Compare {
         result: result as i32,
         target: target as i32,
         key: key.clone().into(),
-        target_union: Some(union),
+        target_union: Some(target_union),
         ..Default::default()
     })
 }
 
-/// Key, operator and value of a comparison, as far as they are present.
-type Parts<'a> = (Option<Vec<u8>>, Option<Cow<'a, str>>, Option<Vec<u8>>);
-
-/// Parses the text behind the opening parenthesis.
-fn parts(text: &[u8]) -> Parts<'_> {
-    let quoted = |text: &[u8]| {
-        if let Some(raw) = text.strip_prefix(b"`") {
-            let len = raw.iter().position(|byte| *byte == b'`')?;
-            return Some((raw[..len].to_vec(), len + 2));
-        }
-        let end = closing_quote(text)?;
-        Some((unquote(text.get(..end)?)?, end))
-    };
-    let text = text.trim_ascii_start();
-    let Some((key, end)) = quoted(text) else { return (None, None, None) };
-    let Some(rest) = text[end..].strip_prefix(b")") else { return (Some(key), None, None) };
-    let rest = rest.trim_ascii_start();
-    let (op, rest) = rest.split_at(word_end(rest));
-    if op.is_empty() {
-        return (Some(key), None, None);
-    }
-    let value = quoted(rest.trim_ascii_start()).map(|(value, _)| value);
-    (Some(key), Some(String::from_utf8_lossy(op)), value)
+/// The parts of a comparison. The first malformed part and all parts after it are `None`.
+#[derive(Default)]
+struct CompareParts<'a> {
+    key: Option<Vec<u8>>,
+    operator: Option<Cow<'a, str>>,
+    value: Option<Vec<u8>>,
 }
 
-/// Returns the position of the first white space, or of the end.
-fn word_end(text: &[u8]) -> usize {
+/// Parses `"KEY") OP "VALUE"`, the text after the opening parenthesis of a comparison.
+fn split_compare(text: &[u8]) -> CompareParts<'_> {
+    let mut parts = CompareParts::default();
+
+    let text = text.trim_ascii_start();
+    let Some((key, literal_len)) = parse_string_literal(text) else { return parts };
+    parts.key = Some(key);
+
+    let Some(remainder) = text[literal_len..].strip_prefix(b")") else { return parts };
+    let remainder = remainder.trim_ascii_start();
+    let (operator, value_text) = remainder.split_at(find_word_end(remainder));
+    if operator.is_empty() {
+        return parts;
+    }
+
+    parts.operator = Some(String::from_utf8_lossy(operator));
+    parts.value = parse_string_literal(value_text.trim_ascii_start()).map(|(value, _)| value);
+    parts
+}
+
+/// Parses the backquoted or double-quoted Go string at the start of `text`. Returns its content
+/// and the number of bytes consumed.
+fn parse_string_literal(text: &[u8]) -> Option<(Vec<u8>, usize)> {
+    if let Some(raw_text) = text.strip_prefix(b"`") {
+        let content_len = raw_text.iter().position(|byte| *byte == b'`')?;
+        return Some((raw_text[..content_len].to_vec(), content_len + 2));
+    }
+
+    let literal_len = quoted_string_len(text)?;
+    Some((unquote(text.get(..literal_len)?)?, literal_len))
+}
+
+/// Returns the index of the first whitespace byte, or the length of `text` if there is none.
+fn find_word_end(text: &[u8]) -> usize {
     text.iter().position(u8::is_ascii_whitespace).unwrap_or(text.len())
 }
 
-/// Returns the end of the quoted string at the start of `text`.
-fn closing_quote(text: &[u8]) -> Option<usize> {
-    let mut escaped = false;
-    for (at, byte) in text.strip_prefix(b"\"")?.iter().enumerate() {
+/// Returns the length of the double-quoted string at the start of `text`, including the quotes.
+fn quoted_string_len(text: &[u8]) -> Option<usize> {
+    let mut is_escaped = false;
+    for (index, byte) in text.strip_prefix(b"\"")?.iter().enumerate() {
         match byte {
-            _ if escaped => escaped = false,
-            b'\\' => escaped = true,
-            b'"' => return Some(at + 2),
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => return Some(index + 2),
             _ => {}
         }
     }
@@ -155,45 +191,48 @@ fn closing_quote(text: &[u8]) -> Option<usize> {
 
 fn parse_op(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     let text = String::from_utf8_lossy(line);
-    let invalid = || Failure::new(INVALID_INPUT, format!("invalid txn request: {text}"));
-    let words = words(line).filter(|w| w.len() >= 2).ok_or_else(|| {
+    let invalid_request_error =
+        || Failure::new(INVALID_INPUT, format!("invalid txn request: {text}"));
+    let words = split_words(line).filter(|words| words.len() >= 2).ok_or_else(|| {
         Failure::new(INVALID_INPUT, format!("invalid txn compare request: {text}"))
     })?;
-    let line = args::parse::<Etcdctl>(&words).map_err(|_| invalid())?;
+    let cli = args::parse::<Etcdctl>(&words).map_err(|_| invalid_request_error())?;
+
     // Standard input holds the transaction itself, so values cannot come from it.
-    let no_input = &mut || Ok(Vec::new());
-    let request = match line.command {
-        Command::Get(line) => Request::RequestRange(range_request(&line)?),
-        Command::Put(line) => Request::RequestPut(put_request(&line, no_input)?),
-        Command::Del(line) => Request::RequestDeleteRange(delete_request(&line)?),
-        _ => return Err(invalid()),
+    let read_empty_value = &mut || Ok(Vec::new());
+    let request = match cli.command {
+        Command::Get(args) => Request::RequestRange(build_range_request(&args)?),
+        Command::Put(args) => Request::RequestPut(build_put_request(&args, read_empty_value)?),
+        Command::Del(args) => Request::RequestDeleteRange(build_delete_request(&args)?),
+        _ => return Err(invalid_request_error()),
     };
     Ok(pb::RequestOp { request: Some(request) })
 }
 
-/// Splits a line as a shell does: double quotes with Go's escapes, single quotes raw.
-pub(crate) fn words(text: &[u8]) -> Option<Vec<OsString>> {
-    let mut found = Vec::new();
-    let mut rest = text.trim_ascii_start();
-    while let [first, after @ ..] = rest {
-        let (word, after) = match first {
+/// Splits a line into words like a shell. Double quotes allow Go's escapes, and single quotes are
+/// literal. Returns `None` for an unterminated quote or an invalid escape.
+pub(crate) fn split_words(text: &[u8]) -> Option<Vec<OsString>> {
+    let mut words = Vec::new();
+    let mut remainder = text.trim_ascii_start();
+    while let [first_byte, tail @ ..] = remainder {
+        let (word, tail) = match first_byte {
             b'"' => {
-                let (quoted, after) = rest.split_at(closing_quote(rest)?);
-                (unquote(quoted)?, after)
+                let (literal, tail) = remainder.split_at(quoted_string_len(remainder)?);
+                (unquote(literal)?, tail)
             }
             b'\'' => {
-                let end = after.iter().position(|byte| *byte == b'\'')?;
-                (after[..end].to_vec(), &after[end + 1..])
+                let quote_index = tail.iter().position(|byte| *byte == b'\'')?;
+                (tail[..quote_index].to_vec(), &tail[quote_index + 1..])
             }
             _ => {
-                let (word, after) = rest.split_at(word_end(rest));
-                (word.to_vec(), after)
+                let (word, tail) = remainder.split_at(find_word_end(remainder));
+                (word.to_vec(), tail)
             }
         };
-        found.push(OsString::from_vec(word));
-        rest = after.trim_ascii_start();
+        words.push(OsString::from_vec(word));
+        remainder = tail.trim_ascii_start();
     }
-    Some(found)
+    Some(words)
 }
 
 #[cfg(test)]
@@ -201,42 +240,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comparison_takes_both_kinds_of_quotes() {
-        let (key, _, value) = parts(br#" `a\"`) = "\101""#);
-        assert_eq!((key, value), (Some(br#"a\""#.to_vec()), Some(b"A".to_vec())));
+    fn txn_compare_accepts_backquotes_and_double_quotes() {
+        let parts = split_compare(br#" `a\"`) = "\101""#);
+        assert_eq!(parts.key, Some(br#"a\""#.to_vec()));
+        assert_eq!(parts.value, Some(b"A".to_vec()));
     }
 
     #[test]
-    fn a_transaction_is_read() {
+    fn read_txn_parses_compare_success_and_failure_sections() {
         let mut text = "mod(\"a\\\"b\") > \"0\"\nvalue(\"k\") = \"v w\"\n\nput a \"x y\"\nget a --prefix\n\ndel 'b c'\n\n".as_bytes();
-        let txn = read(&mut text, false).expect("reads");
+        let txn = read_txn(&mut text, false).expect("valid transaction");
+
         assert_eq!((txn.compare.len(), txn.success.len(), txn.failure.len()), (2, 2, 1));
         assert_eq!(txn.compare[0].key.as_ref(), b"a\"b");
-        let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("a put") };
+        let Some(Request::RequestPut(put)) = &txn.success[0].request else {
+            panic!("expected a put")
+        };
         assert_eq!(put.value.as_ref(), b"x y");
         let Some(Request::RequestDeleteRange(del)) = &txn.failure[0].request else {
-            panic!("a del")
+            panic!("expected a delete")
         };
         assert_eq!(del.key.as_ref(), b"b c");
     }
 
     /// Keys may be any bytes, with and without quotes.
     #[test]
-    fn bytes_need_not_be_text() {
+    fn read_txn_accepts_non_utf8_keys_and_values() {
         let mut input = &b"value(\"k\xe9\") = \"\xff\"\n\nput k\xe9 \"\xff\"\n\n\n"[..];
-        let txn = read(&mut input, false).expect("reads");
+        let txn = read_txn(&mut input, false).expect("valid transaction");
+
         assert_eq!(txn.compare[0].key.as_ref(), b"k\xe9");
         assert_eq!(txn.compare[0].target_union, Some(TargetUnion::Value(b"\xff"[..].into())));
-        let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("a put") };
+        let Some(Request::RequestPut(put)) = &txn.success[0].request else {
+            panic!("expected a put")
+        };
         assert_eq!((put.key.as_ref(), put.value.as_ref()), (&b"k\xe9"[..], &b"\xff"[..]));
     }
 
     #[test]
-    fn malformed_transactions_are_refused() {
+    fn read_txn_rejects_malformed_input() {
         for text in
             ["mod(\"a\") ~ \"0\"\n\n\n\n", "mod(a) = \"0\"\n\n\n\n", "\nwatch a b\n\n\n", "\n\n"]
         {
-            assert!(read(&mut text.as_bytes(), false).is_err(), "{text:?}");
+            assert!(read_txn(&mut text.as_bytes(), false).is_err(), "{text:?}");
         }
     }
 }

@@ -1,92 +1,104 @@
-//! Validation of peer URLs before any request, with the errors of Go's client (`types.NewURLs` over
-//! `url.Parse`).
+//! Validates peer URLs before a request is sent. The error messages match the Go client's
+//! (`types.NewURLs`, which calls `url.Parse`).
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_cli::quote::quote;
 use mainstay_types::url::{Scheme, UrlError, split_authority, split_host_port};
 
-/// Checks a list of URLs separated by commas.
+/// Validates a comma-separated list of peer URLs.
 ///
 /// # Errors
-/// The error of Go's client for the first invalid URL.
-pub(crate) fn check(urls: &str) -> anyhow::Result<()> {
-    urls.split(',').map(str::trim).try_for_each(check_one)
+/// Returns the error that the Go client would report for the first invalid URL.
+pub(crate) fn validate_peer_urls(urls: &str) -> anyhow::Result<()> {
+    for url in urls.split(',') {
+        validate_peer_url(url.trim())?;
+    }
+    Ok(())
 }
 
-fn check_one(url: &str) -> anyhow::Result<()> {
-    let parsed = parse(url).map_err(|why| anyhow!("parse {}: {why}", quote(url.as_bytes())))?;
-    let error = match Scheme::from_name(&parsed.scheme) {
+fn validate_peer_url(url: &str) -> anyhow::Result<()> {
+    let parts =
+        parse_url(url).map_err(|reason| anyhow!("parse {}: {reason}", quote(url.as_bytes())))?;
+    let make_error = match Scheme::from_name(&parts.scheme) {
         None => UrlError::Scheme,
         Some(scheme) if scheme.is_socket() => return Ok(()),
-        Some(_) if split_host_port(parsed.host).is_none() => UrlError::HostPort,
-        Some(_) if !parsed.path.is_empty() => UrlError::Path,
+        Some(_) if split_host_port(parts.host).is_none() => UrlError::HostPort,
+        Some(_) if !parts.path.is_empty() => UrlError::Path,
         Some(_) => return Ok(()),
     };
-    Err(error(url.to_owned()).into())
+    Err(make_error(url.to_owned()).into())
 }
 
 /// Scheme, host and path of a URL.
-struct Parsed<'a> {
-    /// In lower case.
+struct UrlParts<'a> {
+    /// The scheme, converted to lowercase.
     scheme: String,
     host: &'a str,
     path: &'a str,
 }
 
-fn parse(url: &str) -> anyhow::Result<Parsed<'_>> {
+fn parse_url(url: &str) -> anyhow::Result<UrlParts<'_>> {
     let url = url.split_once('#').map_or(url, |(url, _)| url);
-    if url.bytes().any(|b| b.is_ascii_control()) {
+    if url.bytes().any(|byte| byte.is_ascii_control()) {
         bail!("net/url: invalid control character in URL");
     }
-    let (scheme, rest) = split_scheme(url)?;
+
+    let (scheme, remainder) = split_scheme(url)?;
     let scheme = scheme.to_ascii_lowercase();
-    let rest = rest.split_once('?').map_or(rest, |(rest, _)| rest);
-    if !rest.starts_with('/') {
+    let remainder = remainder.split_once('?').map_or(remainder, |(remainder, _)| remainder);
+    if !remainder.starts_with('/') {
         if !scheme.is_empty() {
             // A URL without slashes is opaque: it has neither host nor path.
-            return Ok(Parsed { scheme, host: "", path: "" });
+            return Ok(UrlParts { scheme, host: "", path: "" });
         }
-        if rest.split('/').next().is_some_and(|first| first.contains(':')) {
+        if remainder.split('/').next().is_some_and(|segment| segment.contains(':')) {
             bail!("first path segment in URL cannot contain colon");
         }
     }
-    let authority =
-        rest.strip_prefix("//").filter(|_| !scheme.is_empty() || !rest.starts_with("///"));
-    let Some(authority) = authority else { return Ok(Parsed { scheme, host: "", path: rest }) };
+
+    let authority = remainder
+        .strip_prefix("//")
+        .filter(|_| !scheme.is_empty() || !remainder.starts_with("///"));
+    let Some(authority) = authority else {
+        return Ok(UrlParts { scheme, host: "", path: remainder });
+    };
     let (_, host, path) = split_authority(authority);
-    check_host(host)?;
-    Ok(Parsed { scheme, host, path })
+    validate_host(host)?;
+    Ok(UrlParts { scheme, host, path })
 }
 
-/// Returns the scheme, which may be empty, and the text behind it.
+/// Splits a URL into its scheme, which may be empty, and the remainder.
 fn split_scheme(url: &str) -> anyhow::Result<(&str, &str)> {
-    for (at, c) in url.char_indices() {
-        match c {
+    for (index, character) in url.char_indices() {
+        match character {
             'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => bail!("missing protocol scheme"),
-            ':' => return Ok((&url[..at], &url[at + 1..])),
+            '0'..='9' | '+' | '-' | '.' if index > 0 => {}
+            ':' if index == 0 => bail!("missing protocol scheme"),
+            ':' => return Ok((&url[..index], &url[index + 1..])),
             _ => return Ok(("", url)),
         }
     }
     Ok(("", url))
 }
 
-fn check_host(host: &str) -> anyhow::Result<()> {
+fn validate_host(host: &str) -> anyhow::Result<()> {
     let port = if host.starts_with('[') {
-        let end = host.rfind(']').context("missing ']' in host")?;
-        &host[end + 1..]
+        let bracket_index = host.rfind(']').context("missing ']' in host")?;
+        &host[bracket_index + 1..]
     } else {
-        host.rfind(':').map_or("", |at| &host[at..])
+        host.rfind(':').map_or("", |index| &host[index..])
     };
     let digits = port.strip_prefix(':').unwrap_or(port);
-    if digits.len() + 1 < port.len() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if digits.len() + 1 < port.len() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         bail!("invalid port {} after host", quote(port.as_bytes()));
     }
-    match host.chars().find(|c| *c == ' ' || (c.is_ascii() && "<>\"\\^`{|}".contains(*c))) {
-        Some(c) => {
-            let sign = quote(c.to_string().as_bytes());
-            Err(anyhow!("invalid character {sign} in host name"))
+
+    match host.chars().find(|character| {
+        *character == ' ' || (character.is_ascii() && "<>\"\\^`{|}".contains(*character))
+    }) {
+        Some(character) => {
+            let quoted_char = quote(character.to_string().as_bytes());
+            Err(anyhow!("invalid character {quoted_char} in host name"))
         }
         None => Ok(()),
     }
@@ -94,11 +106,11 @@ fn check_host(host: &str) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    use super::validate_peer_urls;
 
     #[test]
-    fn urls_are_refused_in_gos_words() {
-        for good in [
+    fn valid_peer_urls_are_accepted() {
+        for valid_urls in [
             "http://a:1",
             "https://[::1]:2380,http://b:2",
             "unix:///tmp/s",
@@ -107,9 +119,13 @@ mod tests {
             "http://a:",
             " http://a:1 ,http://u:p@b:1?x",
         ] {
-            check(good).expect(good);
+            validate_peer_urls(valid_urls).expect(valid_urls);
         }
-        for (bad, why) in [
+    }
+
+    #[test]
+    fn invalid_peer_urls_are_rejected_with_go_client_messages() {
+        for (invalid_urls, expected_message) in [
             (
                 "127.0.0.1:1",
                 "parse \"127.0.0.1:1\": first path segment in URL cannot contain colon",
@@ -132,7 +148,11 @@ mod tests {
             ("a", "URL scheme must be http, https, unix, or unixs: a"),
             ("http://a:1,", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(check(bad).expect_err(bad).to_string(), why, "{bad:?}");
+            assert_eq!(
+                validate_peer_urls(invalid_urls).expect_err(invalid_urls).to_string(),
+                expected_message,
+                "{invalid_urls:?}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Command `watch`: prints changes, or runs a command for each.
+//! The `watch` command, which prints events and optionally runs a command for each one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -7,6 +7,8 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::pin::pin;
 
 use anyhow::anyhow;
+use mainstay_cli::quote::quote;
+use mainstay_cli::{args, etcdctl};
 use mainstay_client::Client;
 use mainstay_env_os::{Blocking, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -19,341 +21,378 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::error::{BAD_ARGS, Failure, INTERRUPTED, INVALID_INPUT, status_text};
 use crate::output::{print_error, print_line};
 use crate::session::Session;
-use crate::txn::words;
-use mainstay_cli::quote::quote;
-use mainstay_cli::{args, etcdctl};
+use crate::txn::split_words;
 
-/// Command for each event of a watch; empty for none.
-type Exec = Vec<OsString>;
+/// The program and arguments to run for each event. Empty if there is no command.
+type ExecCommand = Vec<OsString>;
 
-/// Request of one watch, and its command.
-struct Watch {
-    create: pb::WatchCreateRequest,
-    exec: Exec,
+/// A single watch: the request that creates or resumes it, and the command to run on its events.
+struct Watcher {
+    create_request: pb::WatchCreateRequest,
+    exec_command: ExecCommand,
 }
 
-/// Request in a line of `watch -i`.
+/// A command read from standard input by `watch -i`.
 enum InteractiveCommand {
-    Watch(Watch),
+    Watch(Watcher),
     Progress,
 }
 
-/// All watches of this run.
+/// The watches of this invocation, which are recreated after each reconnect.
 #[derive(Default)]
-struct Watches {
-    /// Whether standard input may bring more watches.
+struct WatchSet {
+    /// Whether more watches may be added from standard input.
     is_interactive: bool,
-    /// Watches without a reply yet. The server replies in the order of the requests.
-    unconfirmed: VecDeque<Watch>,
-    running: BTreeMap<i64, Watch>,
+    /// Watches that the server has not confirmed yet. It confirms them in request order.
+    unconfirmed: VecDeque<Watcher>,
+    /// Confirmed watches, by watch ID.
+    active: BTreeMap<i64, Watcher>,
 }
 
-pub(crate) async fn run(session: &Session, line: &etcdctl::Watch) -> Result<(), Failure> {
-    // The sender stays in this function, so that without `-i` the channel remains open and empty.
-    let (commands, mut queued) = mpsc::channel(16);
-    let env = environment();
-    if env.0.is_none()
-        && let Some(end) = &env.1
+pub(crate) async fn run(session: &Session, args: &etcdctl::Watch) -> Result<(), Failure> {
+    // This function holds on to the sender, so that the channel stays open even without `-i`.
+    let (command_tx, mut command_rx) = mpsc::channel(16);
+    let env = read_watch_env();
+    if env.key.is_none()
+        && let Some(range_end) = &env.range_end
     {
         return Err(Failure::bad_args(format!(
             "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
-            quote(end.as_bytes())
+            quote(range_end.as_bytes())
         )));
     }
-    let interactive = line.interactive;
-    let first = if interactive { None } else { Some(create_request(line, &env)?) };
+
+    let initial_watcher = if args.interactive { None } else { Some(build_watcher(args, &env)?) };
     let client = session.client().await?;
-    let mut watches = Watches { is_interactive: interactive, ..Watches::default() };
-    if let Some((create, exec)) = first {
-        let create = create.map_err(|why| Failure::bad_args(why.to_string()))?;
-        watches.unconfirmed.push_back(Watch { create, exec });
+    let mut watches = WatchSet { is_interactive: args.interactive, ..WatchSet::default() };
+    if let Some(result) = initial_watcher {
+        let watcher = result.map_err(|error| Failure::bad_args(error.to_string()))?;
+        watches.unconfirmed.push_back(watcher);
     } else {
-        let commands = commands.clone();
-        std::thread::spawn(move || read_lines(&commands, &env));
+        let command_tx = command_tx.clone();
+        std::thread::spawn(move || read_interactive_commands(&command_tx, &env));
     }
-    // If a member fails, resume on another one, or later on the same one, with the events since.
-    while let Some(broken) = run_stream(session, &client, &mut queued, &mut watches).await? {
-        if broken.message() == NO_LEADER || !session.can_resume(&client, &broken).await {
-            print_error(&format!("watch was canceled ({})", status_text(&broken)));
+
+    // If the stream breaks, reconnect to any member and resume after the last event received.
+    while let Some(stream_error) =
+        run_stream(session, &client, &mut command_rx, &mut watches).await?
+    {
+        if stream_error.message() == NO_LEADER_MESSAGE
+            || !session.can_resume(&client, &stream_error).await
+        {
+            print_error(&format!("watch was canceled ({})", status_text(&stream_error)));
             break;
         }
     }
     Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Runs all watches over one connection, and returns why the connection ended. `None` when no watch
-/// is left.
+/// Runs all watches on a single stream, and returns the error that broke it. Returns `None` if the
+/// server closed the stream cleanly or no watches remain.
 async fn run_stream(
     session: &Session,
     client: &Client,
-    queued: &mut mpsc::Receiver<InteractiveCommand>,
-    watches: &mut Watches,
+    command_rx: &mut mpsc::Receiver<InteractiveCommand>,
+    watches: &mut WatchSet,
 ) -> Result<Option<tonic::Status>, Failure> {
-    watches.unconfirmed.extend(std::mem::take(&mut watches.running).into_values());
-    let create = |watch: &Watch| request(RequestUnion::CreateRequest(watch.create.clone()));
-    let (requests, more) = mpsc::channel(16);
-    let known: Vec<_> = watches.unconfirmed.iter().map(create).collect();
-    let stream = tokio_stream::iter(known).chain(ReceiverStream::new(more));
-    let mut call = tonic::Request::new(stream);
+    // Watches from the previous stream must be created again.
+    watches.unconfirmed.extend(std::mem::take(&mut watches.active).into_values());
+    let to_create_request = |watcher: &Watcher| {
+        watch_request(RequestUnion::CreateRequest(watcher.create_request.clone()))
+    };
+    let (request_tx, request_rx) = mpsc::channel(16);
+    let initial_requests: Vec<_> = watches.unconfirmed.iter().map(to_create_request).collect();
+    let request_stream =
+        tokio_stream::iter(initial_requests).chain(ReceiverStream::new(request_rx));
+    let mut call = tonic::Request::new(request_stream);
     call.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
-    let mut service = client.watch();
-    // Members send no response header before the first event, so `watch -i` must read its first
-    // line meanwhile.
-    let mut opening = pin!(service.watch(call));
-    let mut answers = None;
+
+    let mut watch_client = client.watch();
+    // The server sends no response headers until its first message, so `watch -i` must be able to
+    // send its first request while the call is still pending.
+    let mut pending_call = pin!(watch_client.watch(call));
+    let mut responses = None;
     loop {
-        // Take an order only when the request channel has room, which polling `opening` makes.
-        let command = async { Some((requests.reserve().await.ok()?, queued.recv().await?)) };
-        let answer = tokio::select! {
-            Some((permit, command)) = command => {
-                let asked = match command {
+        // Accept a command only once the request channel has capacity. Waiting for capacity inside
+        // the branch would stop polling the call, which is what drains the channel.
+        let next_command = async {
+            let permit = request_tx.reserve().await.ok()?;
+            let command = command_rx.recv().await?;
+            Some((permit, command))
+        };
+        let result = tokio::select! {
+            Some((permit, command)) = next_command => {
+                let request = match command {
                     InteractiveCommand::Progress => {
-                        request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+                        watch_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
                     }
-                    InteractiveCommand::Watch(watch) => {
-                        let asked = create(&watch);
-                        watches.unconfirmed.push_back(watch);
-                        asked
+                    InteractiveCommand::Watch(watcher) => {
+                        let request = to_create_request(&watcher);
+                        watches.unconfirmed.push_back(watcher);
+                        request
                     }
                 };
-                permit.send(asked);
+                permit.send(request);
                 continue;
             }
-            answer = async {
-                let answers = match &mut answers {
-                    Some(answers) => answers,
-                    none => none.insert(opening.as_mut().await?.into_inner()),
+            result = async {
+                let responses = match &mut responses {
+                    Some(responses) => responses,
+                    empty_slot => empty_slot.insert(pending_call.as_mut().await?.into_inner()),
                 };
-                answers.message().await
-            } => answer,
+                responses.message().await
+            } => result,
         };
-        match answer {
-            Ok(Some(answer)) => match stale_token(client, &answer).await {
+
+        match result {
+            Ok(Some(response)) => match stale_token(client, &response).await {
                 Some(status) => return Ok(Some(status)),
-                None => handle_response(session, watches, &answer).await?,
+                None => handle_response(session, watches, &response).await?,
             },
             Ok(None) => return Ok(None),
             Err(status) => return Ok(Some(status)),
         }
-        if watches.unconfirmed.is_empty() && watches.running.is_empty() && !watches.is_interactive {
+        if watches.unconfirmed.is_empty() && watches.active.is_empty() && !watches.is_interactive {
             return Ok(None);
         }
     }
 }
 
-/// Prints a response, and records how far its watch has come.
+/// Prints a response, and updates the state of the watch that it belongs to.
 async fn handle_response(
     session: &Session,
-    watches: &mut Watches,
-    answer: &pb::WatchResponse,
+    watches: &mut WatchSet,
+    response: &pb::WatchResponse,
 ) -> Result<(), Failure> {
-    if answer.created
-        && let Some(watch) = watches.unconfirmed.pop_front()
+    if response.created
+        && let Some(watcher) = watches.unconfirmed.pop_front()
     {
-        watches.running.insert(answer.watch_id, watch);
+        watches.active.insert(response.watch_id, watcher);
     }
-    if answer.canceled {
-        print_error(&format!("watch was canceled ({})", cancel_reason(answer)));
+    if response.canceled {
+        print_error(&format!("watch was canceled ({})", cancel_reason(response)));
     }
-    let watch = watches.running.get_mut(&answer.watch_id);
-    if !answer.created || answer.canceled {
-        print(session, answer, watch.as_ref().map(|watch| &watch.exec)).await?;
+
+    let watcher = watches.active.get_mut(&response.watch_id);
+    if !response.created || response.canceled {
+        print_and_exec(session, response, watcher.as_ref().map(|watcher| &watcher.exec_command))
+            .await?;
     }
-    if answer.canceled {
-        watches.running.remove(&answer.watch_id);
-    } else if let Some(watch) = watch {
-        watch.advance(answer);
+
+    if response.canceled {
+        watches.active.remove(&response.watch_id);
+    } else if let Some(watcher) = watcher {
+        watcher.advance_start_revision(response);
     }
     Ok(())
 }
 
-impl Watch {
-    /// Moves the start revision behind the events of this response.
-    fn advance(&mut self, answer: &pb::WatchResponse) {
-        let last = answer.events.last().and_then(|event| event.kv.as_ref());
-        let seen = match (last, &answer.header) {
+impl Watcher {
+    /// Moves the start revision past `response`, so that a resumed watch does not repeat events.
+    fn advance_start_revision(&mut self, response: &pb::WatchResponse) {
+        let last_kv = response.events.last().and_then(|event| event.kv.as_ref());
+        let last_seen_revision = match (last_kv, &response.header) {
             (Some(kv), _) => kv.mod_revision,
-            // The events since the start revision are still to come.
-            (None, _) if answer.created && self.create.start_revision != 0 => return,
+            // The watch was just created, and has yet to receive events from its start revision.
+            (None, _) if response.created && self.create_request.start_revision != 0 => return,
             (None, Some(header)) => header.revision,
             (None, None) => return,
         };
-        self.create.start_revision = self.create.start_revision.max(seen + 1);
+        self.create_request.start_revision =
+            self.create_request.start_revision.max(last_seen_revision + 1);
     }
 }
 
-/// Error of a watch that requires a leader, on a member without one. Go's client ends then, too.
-const NO_LEADER: &str = mainstay_grpc::errors::NO_LEADER.text;
+/// The error that a member without a leader returns. As in the Go client, it is not retried.
+const NO_LEADER_MESSAGE: &str = mainstay_grpc::errors::NO_LEADER.text;
 
-/// Returns the error of a new watch that the server has refused, if a new login would help. A
-/// stream keeps its first token, so the watch needs a new stream.
+/// Returns the error if the server rejected a new watch and logging in again would help. A stream
+/// keeps the auth token it was opened with, so the caller must then open a new one.
+// RENAME stale_token=detect_stale_token
 pub(crate) async fn stale_token(
     client: &Client,
-    answer: &pb::WatchResponse,
+    response: &pb::WatchResponse,
 ) -> Option<tonic::Status> {
-    let (_, message) = answer.cancel_reason.split_once(" desc = ").filter(|_| answer.created)?;
+    let (_, message) =
+        response.cancel_reason.split_once(" desc = ").filter(|_| response.created)?;
     let status = tonic::Status::unauthenticated(message);
     client.can_resume(&status).await.then_some(status)
 }
 
-/// Returns why the server has canceled a watch, in the words of Go's client.
-pub(crate) fn cancel_reason(answer: &pb::WatchResponse) -> String {
-    match (answer.compact_revision, answer.cancel_reason.as_str()) {
+/// Returns the reason why the server canceled a watch, worded as in the Go client.
+pub(crate) fn cancel_reason(response: &pb::WatchResponse) -> String {
+    match (response.compact_revision, response.cancel_reason.as_str()) {
         (1.., _) => "etcdserver: mvcc: required revision has been compacted".to_owned(),
         (_, "") => "etcdserver: mvcc: required revision is a future revision".to_owned(),
         (_, reason) => reason.to_owned(),
     }
 }
 
-async fn print(
+/// Prints a response, and runs the user's command for each of its events.
+async fn print_and_exec(
     session: &Session,
-    answer: &pb::WatchResponse,
-    exec: Option<&Exec>,
+    response: &pb::WatchResponse,
+    exec_command: Option<&ExecCommand>,
 ) -> Result<(), Failure> {
-    if answer.events.is_empty() && !answer.canceled {
-        let revision = answer.header.as_ref().map_or(0, |h| h.revision);
+    if response.events.is_empty() && !response.canceled {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
         print_line(&format!("progress notify: {revision}"));
     }
-    session.printer.watch(answer)?;
-    for event in &answer.events {
-        run_command(exec.map_or(&[], Vec::as_slice), answer, event).await?;
+
+    session.printer.print_watch(response)?;
+    for event in &response.events {
+        exec_for_event(exec_command.map_or(&[], Vec::as_slice), response, event).await?;
     }
     Ok(())
 }
 
-fn request(union: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest { request_union: Some(union) }
+fn watch_request(request_union: RequestUnion) -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(request_union) }
 }
 
 /// Values of `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`.
-type Environment = (Option<OsString>, Option<OsString>);
-
-fn environment() -> Environment {
-    let get = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty());
-    (get("ETCDCTL_WATCH_KEY"), get("ETCDCTL_WATCH_RANGE_END"))
+struct WatchEnv {
+    key: Option<OsString>,
+    range_end: Option<OsString>,
 }
 
-/// Parses a watch line into its request and the command behind `--`. The inner error does not end
-/// `watch -i`.
-fn create_request(
-    line: &etcdctl::Watch,
-    env: &Environment,
-) -> Result<(anyhow::Result<pb::WatchCreateRequest>, Exec), Failure> {
-    let exec = match line.command.as_slice() {
-        [nothing] if nothing.is_empty() => {
+fn read_watch_env() -> WatchEnv {
+    let read_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+    WatchEnv { key: read_var("ETCDCTL_WATCH_KEY"), range_end: read_var("ETCDCTL_WATCH_RANGE_END") }
+}
+
+/// Builds a watcher from the arguments of `watch`. In interactive mode, the outer error is fatal,
+/// while the inner error only rejects the current line.
+fn build_watcher(
+    args: &etcdctl::Watch,
+    env: &WatchEnv,
+) -> Result<anyhow::Result<Watcher>, Failure> {
+    let exec_command = match args.command.as_slice() {
+        // The parser represents a trailing `--` as a single empty argument.
+        [placeholder] if placeholder.is_empty() => {
             let message = "bad number of arguments (found separator --, but no commands)";
             return Err(Failure::bad_args(message));
         }
         command => command.to_vec(),
     };
-    let words = line.args.as_slice();
-    let (key, end) = match (words, &env.0) {
-        ([], Some(key)) => (key.clone(), env.1.clone()),
+
+    let (key, end_arg) = match (args.args.as_slice(), &env.key) {
+        ([], Some(key)) => (key.clone(), env.range_end.clone()),
         ([], None) => return Err(Failure::bad_args("bad number of arguments")),
         (_, Some(_)) => {
             let message = "bad number of arguments (found conflicting environment key)";
             return Err(Failure::bad_args(message));
         }
-        // With three arguments or more, etcdctl reads only the first.
-        ([key, rest @ ..], None) => {
-            (key.clone(), rest.first().filter(|_| rest.len() == 1).cloned())
-        }
+        ([key, range_end], None) => (key.clone(), Some(range_end.clone())),
+        // With three or more arguments, upstream uses only the first.
+        ([key, ..], None) => (key.clone(), None),
     };
-    let prefix = line.prefix;
-    if prefix && end.is_some() {
-        return Ok((Err(anyhow!("`range_end` and `--prefix` are mutually exclusive")), exec));
+
+    let is_prefix = args.prefix;
+    if is_prefix && end_arg.is_some() {
+        return Ok(Err(anyhow!("`range_end` and `--prefix` are mutually exclusive")));
     }
-    let range_end = match end {
-        Some(end) => end.into_vec().into(),
-        None if prefix && key.is_empty() => bytes::Bytes::from_static(&[0]),
-        None if prefix => prefix_end(key.as_bytes()),
+    let range_end = match end_arg {
+        Some(end_arg) => end_arg.into_vec().into(),
+        None if is_prefix && key.is_empty() => bytes::Bytes::from_static(&[0]),
+        None if is_prefix => prefix_end(key.as_bytes()),
         None => bytes::Bytes::new(),
     };
-    let key = if prefix && key.is_empty() { "\0".into() } else { key.into_vec().into() };
-    let create = pb::WatchCreateRequest {
+    let key = if is_prefix && key.is_empty() { "\0".into() } else { key.into_vec().into() };
+
+    let create_request = pb::WatchCreateRequest {
         key,
         range_end,
-        start_revision: line.rev,
-        progress_notify: line.progress_notify,
-        prev_kv: line.prev_kv,
+        start_revision: args.rev,
+        progress_notify: args.progress_notify,
+        prev_kv: args.prev_kv,
         ..Default::default()
     };
-    Ok((Ok(create), exec))
+    Ok(Ok(Watcher { create_request, exec_command }))
 }
 
-/// Reads the lines of `watch -i`: `watch [flags] key [end] [-- command]`, or `progress`.
-fn read_lines(commands: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
+/// Reads `watch -i` commands from standard input, and exits the process when the input ends. Each
+/// line is either `watch [flags] key [end] [-- command]` or `progress`.
+fn read_interactive_commands(command_tx: &mpsc::Sender<InteractiveCommand>, env: &WatchEnv) {
     for line in Blocking(std::io::stdin().lock()).split(b'\n') {
         let Ok(line) = line else { break };
-        match interactive(&line, env) {
+        match parse_interactive_command(&line, env) {
             Ok(Ok(command)) => {
-                if commands.blocking_send(command).is_err() {
+                if command_tx.blocking_send(command).is_err() {
                     return;
                 }
             }
-            Ok(Err(complaint)) => print_error(&complaint.to_string()),
+            Ok(Err(error)) => print_error(&error.to_string()),
             Err(failure) => {
                 print_error(&format!("Error: {}", failure.message));
                 std::process::exit(i32::from(BAD_ARGS));
             }
         }
     }
+
     print_error("Error: error reading watch request line: EOF");
     std::process::exit(i32::from(INVALID_INPUT));
 }
 
-/// Parses one line of `watch -i`. The inner error is printed, and the next line is read.
-fn interactive(
+/// Parses one line of `watch -i`. The outer error is fatal; the inner one only rejects the line.
+fn parse_interactive_command(
     line: &[u8],
-    env: &Environment,
+    env: &WatchEnv,
 ) -> Result<anyhow::Result<InteractiveCommand>, Failure> {
     let text = String::from_utf8_lossy(line.strip_suffix(b"\r").unwrap_or(line));
-    let Some(words) = words(line).filter(|words| !words.is_empty()) else {
+    let Some(words) = split_words(line).filter(|words| !words.is_empty()) else {
         return Ok(Err(anyhow!("Invalid command: {text} (watch and progress supported)")));
     };
+
     match words.split_first() {
-        Some((first, _)) if first == "progress" => Ok(Ok(InteractiveCommand::Progress)),
-        Some((first, [])) if first == "watch" && env.0.is_none() => {
+        Some((command_name, _)) if command_name == "progress" => {
+            Ok(Ok(InteractiveCommand::Progress))
+        }
+        Some((command_name, [])) if command_name == "watch" && env.key.is_none() => {
             Ok(Err(anyhow!("Invalid command {text} (command type or key is not provided)")))
         }
-        Some((first, rest)) if first == "watch" => {
-            let line = args::parse(rest)?;
-            let (create, exec) = create_request(&line, env)?;
-            Ok(match create {
-                Ok(create) => Ok(InteractiveCommand::Watch(Watch { create, exec })),
-                Err(why) => Err(anyhow!("Invalid command {text} ({why})")),
+        Some((command_name, command_args)) if command_name == "watch" => {
+            let watch_args = args::parse(command_args)?;
+            Ok(match build_watcher(&watch_args, env)? {
+                Ok(watcher) => Ok(InteractiveCommand::Watch(watcher)),
+                Err(reason) => Err(anyhow!("Invalid command {text} ({reason})")),
             })
         }
         _ => Ok(Err(anyhow!("Invalid command {text} (only support watch)"))),
     }
 }
 
-async fn run_command(
+/// Runs `command`, if any, passing the event in `ETCD_WATCH_*` variables, and waits for it to exit.
+async fn exec_for_event(
     command: &[OsString],
-    answer: &pb::WatchResponse,
+    response: &pb::WatchResponse,
     event: &mvccpb::Event,
 ) -> Result<(), Failure> {
     let Some((program, args)) = command.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
-    let revision = answer.header.as_ref().map_or(0, |h| h.revision);
-    let kind = if event.r#type == 1 { "DELETE" } else { "PUT" };
-    let mut run = std::process::Command::new(program);
-    run.args(args)
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    let event_type = if event.r#type == 1 { "DELETE" } else { "PUT" };
+
+    let mut child_command = std::process::Command::new(program);
+    child_command
+        .args(args)
         .stdin(std::process::Stdio::null())
         .env("ETCD_WATCH_REVISION", revision.to_string())
-        .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
+        .env("ETCD_WATCH_EVENT_TYPE", quote(event_type.as_bytes()))
         .env("ETCD_WATCH_KEY", quote(&kv.key))
         .env("ETCD_WATCH_VALUE", quote(&kv.value));
-    let shown: Vec<String> = command.iter().map(|word| quote(word.as_bytes())).collect();
-    let failed = |why: String| {
-        print_error(&format!("command [{}] error ({why})", shown.join(" ")));
+
+    let quoted_words: Vec<String> = command.iter().map(|word| quote(word.as_bytes())).collect();
+    let report_failure = |reason: String| {
+        print_error(&format!("command [{}] error ({reason})", quoted_words.join(" ")));
         Failure::error("")
     };
-    let status = spawn_child(&mut run).and_then(|mut child| child.wait());
-    let status = status.map_err(|e| failed(e.to_string()))?;
+    let status = spawn_child(&mut child_command)
+        .and_then(|mut child| child.wait())
+        .map_err(|error| report_failure(error.to_string()))?;
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(failed(format!("exit status {code}"))),
-        None => Err(failed(status.to_string())),
+        Some(code) => Err(report_failure(format!("exit status {code}"))),
+        None => Err(report_failure(status.to_string())),
     }
 }

@@ -1,4 +1,4 @@
-//! Output of `auth`, `user` and `role`.
+//! Output of the `auth`, `user` and `role` commands.
 
 use mainstay_cli::quote::quote;
 use mainstay_proto::authpb::Permission;
@@ -7,122 +7,136 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::prost::Name;
 use mainstay_types::prefix_end;
 
-use super::{OutputFormat, PrintResult, Printer, print_line, unsupported};
+use super::{OutputFormat, PrintResult, Printer, print_line, unsupported_format_error};
 use crate::json;
 
 impl Printer {
-    /// Prints the result of a change that has no data.
-    pub(crate) fn auth_done<M: Name>(
+    /// Prints the result of a user or role change, whose response contains only a header.
+    pub(crate) fn print_auth_change<M: Name>(
         &self,
-        reply: &M,
+        response: &M,
         header: Option<&pb::ResponseHeader>,
-        done: &str,
+        success_message: &str,
     ) -> PrintResult {
         match self.format {
-            OutputFormat::Simple => print_line(done),
-            OutputFormat::Fields => self.header(header),
-            _ => return self.print_encoded(reply, json::message),
+            OutputFormat::Simple => print_line(success_message),
+            OutputFormat::Fields => self.print_header_fields(header),
+            _ => return self.print_encoded(response, json::message),
         }
         Ok(())
     }
 
-    pub(crate) fn auth_status(&self, r: &pb::AuthStatusResponse) -> PrintResult {
+    pub(crate) fn print_auth_status(&self, response: &pb::AuthStatusResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                print_line(&format!("Authentication Status: {}", r.enabled));
-                print_line(&format!("AuthRevision: {}", r.auth_revision));
+                print_line(&format!("Authentication Status: {}", response.enabled));
+                print_line(&format!("AuthRevision: {}", response.auth_revision));
                 Ok(())
             }
-            OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, json::message),
+            OutputFormat::Fields => Err(unsupported_format_error("fields")),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    pub(crate) fn user(&self, name: &str, r: &pb::AuthUserGetResponse) -> PrintResult {
+    pub(crate) fn print_user(&self, name: &str, response: &pb::AuthUserGetResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
                 print_line(&format!("User: {name}"));
-                let roles = r.roles.iter().map(|role| format!(" {role}"));
+                let roles = response.roles.iter().map(|role| format!(" {role}"));
                 print_line(&format!("Roles:{}", roles.collect::<String>()));
                 Ok(())
             }
-            OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, json::message),
+            OutputFormat::Fields => Err(unsupported_format_error("fields")),
+            _ => self.print_encoded(response, json::message),
         }
     }
 
-    pub(crate) fn users(&self, r: &pb::AuthUserListResponse) -> PrintResult {
+    pub(crate) fn print_users(&self, response: &pb::AuthUserListResponse) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                r.users.iter().for_each(|user| print_line(user));
-                Ok(())
-            }
-            OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, json::message),
-        }
-    }
-
-    pub(crate) fn roles(&self, r: &pb::AuthRoleListResponse) -> PrintResult {
-        match self.format {
-            OutputFormat::Simple => {
-                r.roles.iter().for_each(|role| print_line(role));
-                Ok(())
-            }
-            OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                let roles = r.roles.iter().map(|role| format!(" {}", quote(role.as_bytes())));
-                print_line(&format!("\"Roles\" :{}", roles.collect::<String>()));
-                Ok(())
-            }
-            _ => self.print_encoded(r, json::message),
-        }
-    }
-
-    pub(crate) fn role(&self, name: &str, r: &pb::AuthRoleGetResponse) -> PrintResult {
-        match self.format {
-            OutputFormat::Simple => {
-                simple_role(name, &r.perm);
-                Ok(())
-            }
-            OutputFormat::Fields => {
-                self.header(r.header.as_ref());
-                for perm in &r.perm {
-                    // etcdctl prints two spaces here.
-                    print_line(&format!("\"PermType\" :  {}", perm.perm_type().as_str_name()));
-                    print_line(&format!("\"Key\" : {}", quote(&perm.key)));
-                    print_line(&format!("\"RangeEnd\" : {}", quote(&perm.range_end)));
+                for user in &response.users {
+                    print_line(user);
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::message),
+            OutputFormat::Fields => Err(unsupported_format_error("fields")),
+            _ => self.print_encoded(response, json::message),
+        }
+    }
+
+    pub(crate) fn print_roles(&self, response: &pb::AuthRoleListResponse) -> PrintResult {
+        match self.format {
+            OutputFormat::Simple => {
+                for role in &response.roles {
+                    print_line(role);
+                }
+                Ok(())
+            }
+            OutputFormat::Fields => {
+                self.print_header_fields(response.header.as_ref());
+                let roles =
+                    response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes())));
+                print_line(&format!("\"Roles\" :{}", roles.collect::<String>()));
+                Ok(())
+            }
+            _ => self.print_encoded(response, json::message),
+        }
+    }
+
+    pub(crate) fn print_role(&self, name: &str, response: &pb::AuthRoleGetResponse) -> PrintResult {
+        match self.format {
+            OutputFormat::Simple => {
+                print_simple_role(name, &response.perm);
+                Ok(())
+            }
+            OutputFormat::Fields => {
+                self.print_header_fields(response.header.as_ref());
+                for permission in &response.perm {
+                    // Upstream prints two spaces after this colon.
+                    print_line(&format!(
+                        "\"PermType\" :  {}",
+                        permission.perm_type().as_str_name()
+                    ));
+                    print_line(&format!("\"Key\" : {}", quote(&permission.key)));
+                    print_line(&format!("\"RangeEnd\" : {}", quote(&permission.range_end)));
+                }
+                Ok(())
+            }
+            _ => self.print_encoded(response, json::message),
         }
     }
 }
 
-fn simple_role(name: &str, permissions: &[Permission]) {
+fn print_simple_role(name: &str, permissions: &[Permission]) {
     print_line(&format!("Role {name}"));
-    for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
+    for (title, access_type) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
         print_line(title);
         if name == "root" && permissions.is_empty() {
             print_line("\t[, <open ended>");
         }
-        let of_kind = |perm: &&Permission| [kind, Type::Readwrite].contains(&perm.perm_type());
-        permissions.iter().filter(of_kind).for_each(simple_permission);
+
+        for permission in permissions {
+            if [access_type, Type::Readwrite].contains(&permission.perm_type()) {
+                print_simple_permission(permission);
+            }
+        }
     }
 }
 
-fn simple_permission(perm: &Permission) {
-    let key = String::from_utf8_lossy(&perm.key);
-    let end = String::from_utf8_lossy(&perm.range_end);
-    let prefix = if !perm.key.is_empty() && prefix_end(&perm.key) == perm.range_end {
-        format!(" (prefix {key})")
-    } else {
-        String::new()
-    };
-    print_line(&match &*end {
+fn print_simple_permission(permission: &Permission) {
+    let key = String::from_utf8_lossy(&permission.key);
+    let range_end = String::from_utf8_lossy(&permission.range_end);
+    let prefix_note =
+        if !permission.key.is_empty() && prefix_end(&permission.key) == permission.range_end {
+            format!(" (prefix {key})")
+        } else {
+            String::new()
+        };
+
+    print_line(&match &*range_end {
         "" => format!("\t{key}"),
-        "\0" => format!("\t[{key}, <open ended>{prefix}"),
-        end => format!("\t[{key}, {end}){prefix}"),
+        "\0" => format!("\t[{key}, <open ended>{prefix_note}"),
+        range_end => format!("\t[{key}, {range_end}){prefix_note}"),
     });
 }
 
@@ -131,15 +145,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permissions_as_json() {
-        let perm = Permission {
+    fn role_permission_json_has_numeric_type_and_base64_keys() {
+        let permission = Permission {
             perm_type: Type::Readwrite.into(),
             key: "k".into(),
             range_end: "l".into(),
         };
-        let reply = pb::AuthRoleGetResponse { header: None, perm: vec![perm] };
+        let response = pb::AuthRoleGetResponse { header: None, perm: vec![permission] };
+
         assert_eq!(
-            json::message(&reply).line(),
+            json::message(&response).line(),
             r#"{"perm":[{"permType":2,"key":"aw==","range_end":"bA=="}]}"#
         );
     }

@@ -1,161 +1,199 @@
-//! Output of the commands that change members, the leader or versions.
+//! Output of the commands that change the membership, the leader or the cluster version.
 
+use mainstay_cli::json::Json;
 use mainstay_proto::mainstaypb;
 
-use super::{Message, OutputFormat, PrintResult, Printer, pb, print_line, quote, unsupported};
+use super::{
+    Message, OutputFormat, PrintResult, Printer, pb, print_line, quote, unsupported_format_error,
+};
 use crate::json;
-use mainstay_cli::json::Json;
-use mainstay_cli::table::table;
 
 impl Printer {
-    pub(crate) fn member_add(&self, r: &pb::MemberAddResponse) -> PrintResult {
-        let member = r.member.clone().unwrap_or_default();
-        let word = if member.is_learner { "added as learner to" } else { "added to" };
-        let json = || json::members(r, self.hex);
-        self.member_changed(member.id, word, r.header.as_ref(), r, json)
+    pub(crate) fn print_member_add(&self, response: &pb::MemberAddResponse) -> PrintResult {
+        let member = response.member.clone().unwrap_or_default();
+        let action = if member.is_learner { "added as learner to" } else { "added to" };
+        let to_json = || json::members(response, self.use_hex);
+        self.print_member_change(member.id, action, response.header.as_ref(), response, to_json)
     }
 
-    pub(crate) fn member_remove(&self, id: u64, r: &pb::MemberRemoveResponse) -> PrintResult {
-        let json = || json::members(r, self.hex);
-        self.member_changed(id, "removed from", r.header.as_ref(), r, json)
-    }
-
-    pub(crate) fn member_update(&self, id: u64, r: &pb::MemberUpdateResponse) -> PrintResult {
-        let json = || json::members(r, self.hex);
-        self.member_changed(id, "updated in", r.header.as_ref(), r, json)
-    }
-
-    pub(crate) fn member_promote(&self, id: u64, r: &pb::MemberPromoteResponse) -> PrintResult {
-        let json = || json::members(r, self.hex);
-        self.member_changed(id, "promoted in", r.header.as_ref(), r, json)
-    }
-
-    fn member_changed(
+    pub(crate) fn print_member_remove(
         &self,
         id: u64,
-        word: &str,
-        header: Option<&pb::ResponseHeader>,
-        message: &impl Message,
-        json: impl Fn() -> Json,
+        response: &pb::MemberRemoveResponse,
     ) -> PrintResult {
-        let cluster = header.map_or(0, |header| header.cluster_id);
-        self.print_message(&format!("Member {id:16x} {word} cluster {cluster:16x}"), message, json)
+        let to_json = || json::members(response, self.use_hex);
+        self.print_member_change(id, "removed from", response.header.as_ref(), response, to_json)
     }
 
-    /// Prints the environment variables that start the added member.
-    pub(crate) fn print_start_variables(
+    pub(crate) fn print_member_update(
+        &self,
+        id: u64,
+        response: &pb::MemberUpdateResponse,
+    ) -> PrintResult {
+        let to_json = || json::members(response, self.use_hex);
+        self.print_member_change(id, "updated in", response.header.as_ref(), response, to_json)
+    }
+
+    pub(crate) fn print_member_promote(
+        &self,
+        id: u64,
+        response: &pb::MemberPromoteResponse,
+    ) -> PrintResult {
+        let to_json = || json::members(response, self.use_hex);
+        self.print_member_change(id, "promoted in", response.header.as_ref(), response, to_json)
+    }
+
+    fn print_member_change(
+        &self,
+        id: u64,
+        action: &str,
+        header: Option<&pb::ResponseHeader>,
+        message: &impl Message,
+        to_json: impl Fn() -> Json,
+    ) -> PrintResult {
+        let cluster_id = header.map_or(0, |header| header.cluster_id);
+        self.print_message(
+            &format!("Member {id:16x} {action} cluster {cluster_id:16x}"),
+            message,
+            to_json,
+        )
+    }
+
+    /// Prints the environment variables with which the new member must be started.
+    pub(crate) fn print_new_member_env(
         &self,
         name: &str,
         peer_urls: &str,
-        r: &pb::MemberAddResponse,
+        response: &pb::MemberAddResponse,
     ) {
         if self.format != OutputFormat::Simple {
             return;
         }
-        let added = r.member.as_ref().map_or(0, |member| member.id);
-        let mut cluster = Vec::new();
-        for member in &r.members {
-            let name = if member.id == added { name } else { member.name.as_str() };
-            cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
+
+        let new_member_id = response.member.as_ref().map_or(0, |member| member.id);
+        let mut initial_cluster = Vec::new();
+        for member in &response.members {
+            let name = if member.id == new_member_id { name } else { member.name.as_str() };
+            initial_cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
         }
+
         print_line("");
         print_line(&format!("ETCD_NAME={}", quote(name.as_bytes())));
-        print_line(&format!("ETCD_INITIAL_CLUSTER={}", quote(cluster.join(",").as_bytes())));
+        print_line(&format!(
+            "ETCD_INITIAL_CLUSTER={}",
+            quote(initial_cluster.join(",").as_bytes())
+        ));
         print_line(&format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", quote(peer_urls.as_bytes())));
         print_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     }
 
-    pub(crate) fn move_leader(
+    pub(crate) fn print_move_leader(
         &self,
-        from: u64,
-        to: u64,
-        r: &pb::MoveLeaderResponse,
+        old_leader_id: u64,
+        new_leader_id: u64,
+        response: &pb::MoveLeaderResponse,
     ) -> PrintResult {
-        let line = format!("Leadership transferred from {from:x} to {to:x}");
-        self.print_message(&line, r, || json::message(r))
+        let simple_output =
+            format!("Leadership transferred from {old_leader_id:x} to {new_leader_id:x}");
+        self.print_message(&simple_output, response, || json::message(response))
     }
 
-    pub(crate) fn downgrade(&self, action: &str, r: &pb::DowngradeResponse) -> PrintResult {
-        let line = format!("Downgrade {action} success, cluster version {}", r.version);
-        self.print_message(&line, r, || json::message(r))
+    pub(crate) fn print_downgrade(
+        &self,
+        action: &str,
+        response: &pb::DowngradeResponse,
+    ) -> PrintResult {
+        let simple_output =
+            format!("Downgrade {action} success, cluster version {}", response.version);
+        self.print_message(&simple_output, response, || json::message(response))
     }
 
-    pub(crate) fn finalized(&self, r: &mainstaypb::FinalizeResponse) -> PrintResult {
-        let from = &r.previous_version;
-        let to = &r.cluster_version;
-        let line = if from == to {
-            format!("The cluster version is already {to}")
+    pub(crate) fn print_upgrade_finalize(
+        &self,
+        response: &mainstaypb::FinalizeResponse,
+    ) -> PrintResult {
+        let old_version = &response.previous_version;
+        let new_version = &response.cluster_version;
+        let simple_output = if old_version == new_version {
+            format!("The cluster version is already {new_version}")
         } else {
-            format!("Cluster version raised from {} to {to}", or_none(from))
+            format!("Cluster version raised from {} to {new_version}", version_or_none(old_version))
         };
-        self.print_message(&line, r, || json::message(r))
+        self.print_message(&simple_output, response, || json::message(response))
     }
 
-    /// Prints one line, JSON or protobuf. Other forms are not supported.
+    /// Prints `simple_output`, JSON or protobuf. Fails for the fields and table formats.
     fn print_message(
         &self,
-        line: &str,
+        simple_output: &str,
         message: &impl Message,
-        json: impl Fn() -> Json,
+        to_json: impl Fn() -> Json,
     ) -> PrintResult {
         match self.format {
             OutputFormat::Simple => {
-                print_line(line);
+                print_line(simple_output);
                 Ok(())
             }
-            OutputFormat::Fields => Err(unsupported("fields")),
+            OutputFormat::Fields => Err(unsupported_format_error("fields")),
             OutputFormat::Json | OutputFormat::Protobuf | OutputFormat::Table => {
-                self.print_encoded(message, |_| json())
+                self.print_encoded(message, |_| to_json())
             }
         }
     }
 
-    pub(crate) fn upgrade(&self, r: &mainstaypb::StatusResponse) -> PrintResult {
+    pub(crate) fn print_upgrade_status(
+        &self,
+        response: &mainstaypb::StatusResponse,
+    ) -> PrintResult {
         match self.format {
-            OutputFormat::Simple | OutputFormat::Table => self.upgrade_lines(r),
-            OutputFormat::Fields => self.upgrade_fields(r),
+            OutputFormat::Simple | OutputFormat::Table => self.print_upgrade_summary(response),
+            OutputFormat::Fields => self.print_upgrade_fields(response),
             OutputFormat::Json | OutputFormat::Protobuf => {
-                return self.print_encoded(r, json::message);
+                return self.print_encoded(response, json::message);
             }
         }
         Ok(())
     }
 
-    fn upgrade_lines(&self, r: &mainstaypb::StatusResponse) {
-        let head = ["ID", "NAME", "VERSION", "CLUSTER VERSION", "IS LEARNER"];
-        let row = |member: &mainstaypb::MemberVersion| {
+    fn print_upgrade_summary(&self, response: &mainstaypb::StatusResponse) {
+        let headers = ["ID", "NAME", "VERSION", "CLUSTER VERSION", "IS LEARNER"];
+        let format_row = |member: &mainstaypb::MemberVersion| {
             vec![
                 format!("{:x}", member.id),
                 member.name.clone(),
-                or_none(&member.server_version).to_owned(),
-                or_none(&member.cluster_version).to_owned(),
+                version_or_none(&member.server_version).to_owned(),
+                version_or_none(&member.cluster_version).to_owned(),
                 member.is_learner.to_string(),
             ]
         };
-        let rows: Vec<Vec<String>> = r.members.iter().map(row).collect();
-        if self.format == OutputFormat::Table {
-            print_line(&table(&head, &rows));
-        } else {
-            rows.iter().for_each(|row| print_line(&row.join(", ")));
+        self.print_rows(&headers, response.members.iter().map(format_row).collect());
+
+        print_line(&format!("cluster version: {}", version_or_none(&response.cluster_version)));
+        print_line(&format!("storage version: {}", version_or_none(&response.storage_version)));
+        for hold in &response.holds {
+            print_line(&format!("held: {hold}"));
         }
-        print_line(&format!("cluster version: {}", or_none(&r.cluster_version)));
-        print_line(&format!("storage version: {}", or_none(&r.storage_version)));
-        r.holds.iter().for_each(|hold| print_line(&format!("held: {hold}")));
-        if !r.target_version.is_empty() && r.target_version != r.cluster_version {
-            print_line(&format!("`etcdctl upgrade finalize` would set {}", r.target_version));
+        if !response.target_version.is_empty()
+            && response.target_version != response.cluster_version
+        {
+            print_line(&format!(
+                "`etcdctl upgrade finalize` would set {}",
+                response.target_version
+            ));
         }
     }
 
-    fn upgrade_fields(&self, r: &mainstaypb::StatusResponse) {
-        self.header(r.header.as_ref());
-        print_line(&format!("\"ClusterVersion\" : {}", quote(r.cluster_version.as_bytes())));
-        print_line(&format!("\"StorageVersion\" : {}", quote(r.storage_version.as_bytes())));
-        print_line(&format!("\"TargetVersion\" : {}", quote(r.target_version.as_bytes())));
-        r.holds
-            .iter()
-            .for_each(|hold| print_line(&format!("\"Hold\" : {}", quote(hold.as_bytes()))));
-        for member in &r.members {
-            print_line(&format!("\"ID\" : {}", self.id(member.id)));
+    fn print_upgrade_fields(&self, response: &mainstaypb::StatusResponse) {
+        self.print_header_fields(response.header.as_ref());
+        print_line(&format!("\"ClusterVersion\" : {}", quote(response.cluster_version.as_bytes())));
+        print_line(&format!("\"StorageVersion\" : {}", quote(response.storage_version.as_bytes())));
+        print_line(&format!("\"TargetVersion\" : {}", quote(response.target_version.as_bytes())));
+        for hold in &response.holds {
+            print_line(&format!("\"Hold\" : {}", quote(hold.as_bytes())));
+        }
+
+        for member in &response.members {
+            print_line(&format!("\"ID\" : {}", self.format_id(member.id)));
             print_line(&format!("\"Name\" : {}", quote(member.name.as_bytes())));
             print_line(&format!("\"Version\" : {}", quote(member.server_version.as_bytes())));
             print_line(&format!(
@@ -168,6 +206,6 @@ impl Printer {
     }
 }
 
-fn or_none(version: &str) -> &str {
+fn version_or_none(version: &str) -> &str {
     if version.is_empty() { "none" } else { version }
 }

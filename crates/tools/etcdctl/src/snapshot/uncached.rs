@@ -1,8 +1,8 @@
-//! Writer for a file that bypasses the page cache.
+//! A file writer that bypasses the page cache, to avoid stalling a member on the same disk.
 //!
-//! A member whose log is on the same disk waits at each sync for all earlier writes of the disk.
-//! Cached pages are written back in large batches. Each sync of them also commits the file system's
-//! journal, for which the log's syncs wait, too.
+//! Each WAL sync has to wait for all writes already queued on the disk, and the kernel writes
+//! cached pages back in large batches. Syncing those pages also commits the file system's journal,
+//! which delays WAL syncs further.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,90 +12,105 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
-/// Size of one write. Other writers wait for less than a millisecond, and larger writes are hardly
-/// faster.
-const PIECE_BYTES: usize = 256 << 10;
-/// Alignment of direct writes, in memory and in the file, that every disk accepts.
+/// The size of each write. It delays other writers by less than a millisecond, and larger writes
+/// are barely faster.
+const CHUNK_BYTES: usize = 256 << 10;
+/// A buffer and file offset alignment that every disk accepts for direct I/O.
 const ALIGNMENT: usize = 4096;
-/// Where direct writes are not possible, the file is synced after this many bytes.
-const SYNC_EVERY_BYTES: u64 = 1 << 20;
+/// When direct I/O is unavailable, the file is synced each time this many bytes have been written.
+const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// The file, and the bytes that are not written yet.
+/// A buffered file writer that uses direct I/O where the file system supports it.
+// RENAME Uncached=UncachedWriter
 pub(crate) struct Uncached {
     file: File,
     is_direct: bool,
-    /// Holds the bytes to write from `start` on, where they are aligned.
+    /// Holds the pending bytes, beginning at `aligned_start`.
     buffer: Vec<u8>,
-    start: usize,
-    filled: usize,
-    written: u64,
-    synced: u64,
+    /// The first offset in `buffer` whose memory address is aligned for direct I/O.
+    aligned_start: usize,
+    buffered_bytes: usize,
+    written_bytes: u64,
+    synced_bytes: u64,
 }
 
 impl Uncached {
-    /// Creates or truncates the file, readable for its owner alone.
+    /// Creates or truncates the file. A new file is accessible only to its owner.
     pub(crate) fn create(path: &Path) -> io::Result<Uncached> {
-        let open = |flags: OFlags| {
+        let open_with_flags = |flags: OFlags| {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
             options.custom_flags(flags.bits().cast_signed()).open(path)
         };
-        let (file, is_direct) = match open(OFlags::DIRECT) {
+        let (file, is_direct) = match open_with_flags(OFlags::DIRECT) {
             Ok(file) => (file, true),
-            Err(_) => (open(OFlags::empty())?, false),
+            Err(_) => (open_with_flags(OFlags::empty())?, false),
         };
         mainstay_env_os::inherit_owner(&file);
-        let buffer = vec![0; PIECE_BYTES + ALIGNMENT];
-        let start = buffer.as_ptr().align_offset(ALIGNMENT);
-        Ok(Uncached { file, is_direct, buffer, start, filled: 0, written: 0, synced: 0 })
+
+        let buffer = vec![0; CHUNK_BYTES + ALIGNMENT];
+        let aligned_start = buffer.as_ptr().align_offset(ALIGNMENT);
+        Ok(Uncached {
+            file,
+            is_direct,
+            buffer,
+            aligned_start,
+            buffered_bytes: 0,
+            written_bytes: 0,
+            synced_bytes: 0,
+        })
     }
 
-    /// Reserves disk space for this many bytes.
+    /// Preallocates `len` bytes of disk space.
     ///
     /// # Errors
-    /// The disk is too full. A file system without this function reports no error.
-    pub(crate) fn reserve(&self, bytes: u64) -> io::Result<()> {
-        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
-            Err(full @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) => Err(full.into()),
+    /// Fails if there is not enough space. Succeeds if the file system cannot preallocate.
+    pub(crate) fn reserve(&self, len: u64) -> io::Result<()> {
+        match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
+            Err(errno @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) => Err(errno.into()),
             _ => Ok(()),
         }
     }
 
-    /// Adds `bytes` to the end.
+    /// Buffers `bytes`, writing out each chunk as it fills up.
     fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (now, rest) = bytes.split_at(bytes.len().min(PIECE_BYTES - self.filled));
-            let at = self.start + self.filled;
-            self.buffer[at..at + now.len()].copy_from_slice(now);
-            self.filled += now.len();
-            bytes = rest;
-            if self.filled == PIECE_BYTES {
-                self.write_piece()?;
+            let free_space = CHUNK_BYTES - self.buffered_bytes;
+            let (head, tail) = bytes.split_at(bytes.len().min(free_space));
+            let offset = self.aligned_start + self.buffered_bytes;
+            self.buffer[offset..offset + head.len()].copy_from_slice(head);
+            self.buffered_bytes += head.len();
+            bytes = tail;
+
+            if self.buffered_bytes == CHUNK_BYTES {
+                self.write_chunk()?;
             }
         }
         Ok(())
     }
 
-    fn write_piece(&mut self) -> io::Result<()> {
-        let piece = self.start..self.start + self.filled;
-        let mut done = self.file.write_all_at(&self.buffer[piece.clone()], self.written);
-        let refused = |error: &io::Error| error.kind() == io::ErrorKind::InvalidInput;
-        if self.is_direct && done.as_ref().is_err_and(refused) {
-            // Some file systems open a file for direct writes but then refuse them.
-            self.use_cache()?;
-            done = self.file.write_all_at(&self.buffer[piece], self.written);
+    fn write_chunk(&mut self) -> io::Result<()> {
+        let chunk_range = self.aligned_start..self.aligned_start + self.buffered_bytes;
+        let mut result =
+            self.file.write_all_at(&self.buffer[chunk_range.clone()], self.written_bytes);
+        let is_invalid_input = |error: &io::Error| error.kind() == io::ErrorKind::InvalidInput;
+        if self.is_direct && result.as_ref().is_err_and(is_invalid_input) {
+            // Some file systems accept `O_DIRECT` when opening a file, but reject the writes.
+            self.disable_direct_io()?;
+            result = self.file.write_all_at(&self.buffer[chunk_range], self.written_bytes);
         }
-        done?;
-        self.written += self.filled as u64;
-        self.filled = 0;
-        if !self.is_direct && self.written - self.synced >= SYNC_EVERY_BYTES {
+        result?;
+
+        self.written_bytes += self.buffered_bytes as u64;
+        self.buffered_bytes = 0;
+        if !self.is_direct && self.written_bytes - self.synced_bytes >= SYNC_INTERVAL_BYTES {
             self.file.sync_data()?;
-            self.synced = self.written;
+            self.synced_bytes = self.written_bytes;
         }
         Ok(())
     }
 
-    fn use_cache(&mut self) -> io::Result<()> {
+    fn disable_direct_io(&mut self) -> io::Result<()> {
         let flags = fcntl_getfl(&self.file)?;
         fcntl_setfl(&self.file, flags - OFlags::DIRECT)?;
         self.is_direct = false;
@@ -103,11 +118,12 @@ impl Uncached {
     }
 
     /// Writes the remaining bytes, and releases reserved space that was not needed. Does not sync.
+    // RENAME end=finish
     pub(crate) fn end(mut self) -> io::Result<File> {
         // The last write is not aligned, so it goes through the page cache.
-        self.use_cache()?;
-        self.write_piece()?;
-        self.file.set_len(self.written)?;
+        self.disable_direct_io()?;
+        self.write_chunk()?;
+        self.file.set_len(self.written_bytes)?;
         Ok(self.file)
     }
 }
@@ -117,7 +133,7 @@ impl io::Write for Uncached {
         self.append(bytes).map(|()| bytes.len())
     }
 
-    /// Does nothing: only whole pieces can be written before [`Uncached::end`].
+    /// Does nothing, because only full chunks can be written before [`Uncached::end`].
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -127,43 +143,49 @@ impl io::Write for Uncached {
 mod tests {
     use super::*;
 
-    /// Writes of odd lengths, with and without direct writes.
+    /// Covers unaligned write sizes, with and without direct I/O.
     #[test]
-    fn the_file_has_the_bytes_however_they_come() {
+    fn uncached_writer_preserves_content_for_any_write_size() {
         let directory =
             std::env::temp_dir().join(format!("etcdctl-uncached-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).expect("a directory below the temporary one");
-        let bytes: Vec<u8> = (0..3 * PIECE_BYTES + 777).map(|n| (n / 7 % 251) as u8).collect();
-        for (step, len, is_direct) in [
+        std::fs::create_dir_all(&directory).expect("create the test directory");
+        let bytes: Vec<u8> = (0..3 * CHUNK_BYTES + 777).map(|n| (n / 7 % 251) as u8).collect();
+
+        for (write_size, file_len, is_direct) in [
             (1000, bytes.len(), true),
-            (PIECE_BYTES + 1, bytes.len(), true),
-            (32 << 10, 2 * PIECE_BYTES, true),
+            (CHUNK_BYTES + 1, bytes.len(), true),
+            (32 << 10, 2 * CHUNK_BYTES, true),
             (4097, 4097, true),
             (1000, bytes.len(), false),
             (1, 0, false),
         ] {
             let path = directory.join("file");
-            let mut file = Uncached::create(&path).expect("it is made");
+            let mut file = Uncached::create(&path).expect("create the file");
             if !is_direct {
-                file.use_cache().expect("every file has it");
+                file.disable_direct_io().expect("disable direct I/O");
             }
-            file.reserve(10 * PIECE_BYTES as u64).expect("there is room");
-            for piece in bytes[..len].chunks(step) {
-                file.append(piece).expect("there is room");
+
+            file.reserve(10 * CHUNK_BYTES as u64).expect("reserve space");
+            for chunk in bytes[..file_len].chunks(write_size) {
+                file.append(chunk).expect("append a chunk");
             }
-            file.end().expect("there is room").sync_all().expect("synced");
-            assert!(std::fs::read(&path).expect("it is there") == bytes[..len], "{step} {len}");
+            file.end().expect("finish the file").sync_all().expect("sync the file");
+
+            let content = std::fs::read(&path).expect("read the file");
+            assert!(content == bytes[..file_len], "write size {write_size}, length {file_len}");
         }
-        std::fs::remove_dir_all(&directory).expect("it is ours");
+
+        std::fs::remove_dir_all(&directory).expect("remove the test directory");
     }
 
     #[test]
-    fn more_than_there_can_be_is_refused_at_once() {
+    fn reserve_fails_when_size_exceeds_disk_capacity() {
         let path = std::env::temp_dir().join(format!("etcdctl-reserve-{}", std::process::id()));
-        let file = Uncached::create(&path).expect("it is made");
-        let refused = file.reserve(1 << 60);
-        std::fs::remove_file(&path).expect("it is ours");
-        let kind = refused.expect_err("no disk has that").kind();
+        let file = Uncached::create(&path).expect("create the file");
+        let result = file.reserve(1 << 60);
+        std::fs::remove_file(&path).expect("remove the file");
+
+        let kind = result.expect_err("reserving 1 EiB should fail").kind();
         assert!(matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::FileTooLarge), "{kind}");
     }
 }
