@@ -1,7 +1,7 @@
-//! The ASN.1 structures of RFC 5280, declared for the crate `der`, which decodes them.
+//! The ASN.1 structures of RFC 5280, declared so that the `der` crate can decode them.
 //!
-//! The types of `x509-cert` would refuse files that etcd accepts (docs/dependencies.md). A field
-//! is an [`AnyRef`] where its bytes are signed or compared, or where Go does not look into it.
+//! The types in `x509-cert` would reject files that etcd accepts (docs/dependencies.md). A field
+//! is left as an [`AnyRef`] if its raw bytes are signed or compared, or if Go does not parse it.
 
 use std::fmt;
 
@@ -13,30 +13,30 @@ use crate::time::Date;
 
 /// Declares structures that are encoded as a `SEQUENCE`.
 macro_rules! sequences {
-    ($($(#[$doc:meta])* struct $name:ident$(<$life:lifetime>)? {
+    ($($(#[$doc:meta])* struct $name:ident$(<$lifetime:lifetime>)? {
         $($(#[$attribute:meta])* $field:ident: $kind:ty,)*
     })*) => {$(
         $(#[$doc])*
         #[derive(DecodeValue)]
-        pub(crate) struct $name$(<$life>)? {
+        pub(crate) struct $name$(<$lifetime>)? {
             $($(#[$attribute])* pub(crate) $field: $kind,)*
         }
 
-        impl$(<$life>)? FixedTag for $name$(<$life>)? {
+        impl$(<$lifetime>)? FixedTag for $name$(<$lifetime>)? {
             const TAG: Tag = Tag::Sequence;
         }
     )*};
 }
 
 sequences! {
-    /// A certificate (4.1) or a revocation list (5.1).
-    struct Signed<'a> {
+    /// A certificate (RFC 5280, 4.1) or a revocation list (RFC 5280, 5.1) with its signature.
+    struct SignedEnvelope<'a> {
         content: AnyRef<'a>,
         algorithm: AnyRef<'a>,
         signature: BitStringRef<'a>,
     }
 
-    /// The signed part of a certificate (4.1).
+    /// The signed part of a certificate (RFC 5280, 4.1).
     struct TbsCertificate<'a> {
         #[asn1(context_specific = "0", optional = "true")]
         version: Option<u8>,
@@ -54,31 +54,32 @@ sequences! {
         extensions: Option<AnyRef<'a>>,
     }
 
-    /// Section 4.1.2.5.
+    /// The validity period of a certificate (RFC 5280, 4.1.2.5).
     struct Validity {
         not_before: Date,
         not_after: Date,
     }
 
-    /// Section 4.1.1.2.
+    /// `AlgorithmIdentifier` (RFC 5280, 4.1.1.2).
     struct Algorithm<'a> {
         id: Oid<'a>,
         parameters: Option<AnyRef<'a>>,
     }
 
-    /// `SubjectPublicKeyInfo` (4.1.2.7).
+    /// `SubjectPublicKeyInfo` (RFC 5280, 4.1.2.7).
     struct KeyInfo<'a> {
         algorithm: Algorithm<'a>,
         key: BitStringRef<'a>,
     }
 
-    /// RFC 8017, A.1.1.
+    /// `RSAPublicKey` (RFC 8017, A.1.1).
     struct RsaKey<'a> {
         modulus: UintRef<'a>,
         exponent: UintRef<'a>,
     }
 
-    /// RFC 8017, A.2.3. The defaults would mean SHA-1, so only the last field is optional.
+    /// `RSASSA-PSS-params` (RFC 8017, A.2.3). The defaults would select SHA-1, which is not
+    /// accepted, so only the last field is optional.
     struct PssParameters<'a> {
         #[asn1(context_specific = "0")]
         hash: Algorithm<'a>,
@@ -90,20 +91,20 @@ sequences! {
         trailer: Option<u8>,
     }
 
-    /// One part of a distinguished name (4.1.2.4).
+    /// One attribute of a distinguished name (RFC 5280, 4.1.2.4).
     struct Attribute<'a> {
         id: Oid<'a>,
         value: AnyRef<'a>,
     }
 
-    /// Section 4.1.2.9.
+    /// A certificate extension whose value is still encoded (RFC 5280, 4.1.2.9).
     struct Extension<'a> {
         id: Oid<'a>,
         is_critical: Option<bool>,
         value: &'a OctetStringRef,
     }
 
-    /// Section 4.2.1.1.
+    /// Identifies the key that signed a certificate (RFC 5280, 4.2.1.1).
     struct AuthorityKeyId<'a> {
         #[asn1(context_specific = "0", tag_mode = "IMPLICIT", optional = "true")]
         key_id: Option<&'a OctetStringRef>,
@@ -111,25 +112,25 @@ sequences! {
         _serial: Option<AnyRef<'a>>,
     }
 
-    /// Section 4.2.1.4.
+    /// One entry of the certificate policies extension (RFC 5280, 4.2.1.4).
     struct PolicyInformation<'a> {
         policy: AnyRef<'a>,
         _qualifiers: Option<AnyRef<'a>>,
     }
 
-    /// Section 4.2.1.5.
+    /// Declares an issuer policy equivalent to a subject policy (RFC 5280, 4.2.1.5).
     struct PolicyMapping<'a> {
-        of_issuer: AnyRef<'a>,
-        of_subject: AnyRef<'a>,
+        issuer_policy: AnyRef<'a>,
+        subject_policy: AnyRef<'a>,
     }
 
-    /// Section 4.2.1.9.
+    /// The extension that marks a certificate as a CA (RFC 5280, 4.2.1.9).
     struct BasicConstraints {
         is_ca: Option<bool>,
         path_length: Option<i64>,
     }
 
-    /// Section 4.2.1.10.
+    /// The names for which a CA may and may not issue certificates (RFC 5280, 4.2.1.10).
     struct NameConstraints<'a> {
         #[asn1(context_specific = "0", tag_mode = "IMPLICIT", optional = "true")]
         permitted: Option<Vec<Subtree<'a>>>,
@@ -144,7 +145,7 @@ sequences! {
         _maximum: Option<AnyRef<'a>>,
     }
 
-    /// Section 4.2.1.11.
+    /// Restricts the policies of the certificates below a CA (RFC 5280, 4.2.1.11).
     struct PolicyConstraints {
         #[asn1(context_specific = "0", tag_mode = "IMPLICIT", optional = "true")]
         require_explicit: Option<i64>,
@@ -152,7 +153,7 @@ sequences! {
         inhibit_mapping: Option<i64>,
     }
 
-    /// Section 4.2.1.13.
+    /// A location where a revocation list is published (RFC 5280, 4.2.1.13).
     struct DistributionPoint<'a> {
         #[asn1(context_specific = "0", optional = "true")]
         name: Option<AnyRef<'a>>,
@@ -160,47 +161,47 @@ sequences! {
         _issuer: Option<AnyRef<'a>>,
     }
 
-    /// Section 4.2.2.1.
+    /// One entry of the authority information access extension (RFC 5280, 4.2.2.1).
     struct AccessDescription<'a> {
         _method: Oid<'a>,
         _location: AnyRef<'a>,
     }
 
-    /// The signed part of a revocation list (5.1). Version 1 has no number.
+    /// The signed part of a revocation list (RFC 5280, 5.1). Version 1 omits the version field.
     struct TbsRevocationList<'a> {
         _version: Option<u8>,
         _algorithm: Algorithm<'a>,
         _issuer: AnyRef<'a>,
         this_update: Date,
         next_update: Option<Date>,
-        revoked: Option<Vec<Revoked<'a>>>,
+        revoked: Option<Vec<RevokedCertificate<'a>>>,
         #[asn1(context_specific = "0", optional = "true")]
         _extensions: Option<AnyRef<'a>>,
     }
 
     /// One entry of a revocation list.
-    struct Revoked<'a> {
+    struct RevokedCertificate<'a> {
         serial: IntRef<'a>,
         _date: Date,
         _extensions: Option<AnyRef<'a>>,
     }
 }
 
-/// Tags of the kinds of `GeneralName` that Go knows (4.2.1.6).
+/// Tags of the `GeneralName` variants that Go supports (RFC 5280, 4.2.1.6).
 pub(crate) mod general_name {
     use super::{Tag, TagNumber};
 
-    pub(crate) const EMAIL: Tag = primitive(1);
-    pub(crate) const DNS: Tag = primitive(2);
-    pub(crate) const URI: Tag = primitive(6);
-    pub(crate) const ADDRESS: Tag = primitive(7);
+    pub(crate) const EMAIL: Tag = primitive_tag(1);
+    pub(crate) const DNS: Tag = primitive_tag(2);
+    pub(crate) const URI: Tag = primitive_tag(6);
+    pub(crate) const ADDRESS: Tag = primitive_tag(7);
 
-    const fn primitive(number: u32) -> Tag {
+    const fn primitive_tag(number: u32) -> Tag {
         Tag::ContextSpecific { constructed: false, number: TagNumber(number) }
     }
 }
 
-/// The content of an object identifier of any length. As in Go, a component has up to 31 bits.
+/// An encoded object identifier of any length. As in Go, each component is limited to 31 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Oid<'a>(pub(crate) &'a [u8]);
 
@@ -213,15 +214,16 @@ impl<'a> DecodeValue<'a> for Oid<'a> {
 
     fn decode_value<R: Reader<'a>>(reader: &mut R, header: Header) -> der::Result<Self> {
         let bytes = reader.read_slice(header.length())?;
-        let is_small = |part: &[u8]| part.len() < 5 || (part.len() == 5 && part[0] < 0x88);
-        if is_oid(bytes) && components(bytes).all(is_small) {
+        let fits_in_31_bits =
+            |component: &[u8]| component.len() < 5 || (component.len() == 5 && component[0] < 0x88);
+        if is_valid_oid(bytes) && split_oid_components(bytes).all(fits_in_31_bits) {
             return Ok(Oid(bytes));
         }
         Err(reader.error(Self::TAG.value_error()))
     }
 }
 
-/// Writes numbers with dots.
+/// Formats the identifier in dotted decimal notation.
 impl fmt::Display for Oid<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match ObjectIdentifierRef::from_bytes(self.0) {
@@ -231,26 +233,32 @@ impl fmt::Display for Oid<'_> {
     }
 }
 
-/// Returns whether the bytes are an object identifier in its shortest form, with components of any
-/// size. With a second form, an extension could hide from its check.
-pub(crate) fn is_oid(bytes: &[u8]) -> bool {
-    let is_complete = bytes.last().is_some_and(|last| last & 0x80 == 0);
-    is_complete && components(bytes).all(|part| part[0] != 0x80)
+/// Returns whether `bytes` is a minimally encoded object identifier, with components of any size.
+/// If other encodings were accepted, an extension could use one to evade validation.
+pub(crate) fn is_valid_oid(bytes: &[u8]) -> bool {
+    let is_complete = bytes.last().is_some_and(|last_byte| last_byte & 0x80 == 0);
+    is_complete && split_oid_components(bytes).all(|component| component[0] != 0x80)
 }
 
-fn components(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_oid_components(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
     oid.split_inclusive(|byte| byte & 0x80 == 0)
 }
 
-/// Decodes the first value of `bytes`. Go ignores what follows it in most extensions.
-pub(crate) fn first<'a, T: Decode<'a, Error = der::Error>>(bytes: &'a [u8]) -> Option<T> {
+/// Decodes the first value in `bytes`, ignoring trailing data as Go does for most extensions.
+pub(crate) fn decode_first<'a, T: Decode<'a, Error = der::Error>>(bytes: &'a [u8]) -> Option<T> {
     T::decode(&mut SliceReader::new(bytes).ok()?).ok()
 }
 
-/// Decodes the values inside `outer`, in their order. The types for `SET OF` would sort them.
-pub(crate) fn items<'a, T: Decode<'a, Error = der::Error>>(outer: AnyRef<'a>) -> Option<Vec<T>> {
-    let mut reader = SliceReader::new(outer.value()).ok()?;
-    std::iter::from_fn(|| (!reader.is_finished()).then(|| T::decode(&mut reader).ok())).collect()
+/// Decodes the values in `container` in encoded order. The `SET OF` types in `der` would sort them.
+pub(crate) fn decode_items<'a, T: Decode<'a, Error = der::Error>>(
+    container: AnyRef<'a>,
+) -> Option<Vec<T>> {
+    let mut reader = SliceReader::new(container.value()).ok()?;
+    let mut values = Vec::new();
+    while !reader.is_finished() {
+        values.push(T::decode(&mut reader).ok()?);
+    }
+    Some(values)
 }
 
 #[cfg(test)]
@@ -258,13 +266,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn object_identifiers_have_one_form_and_small_components() {
-        let text = |der| Oid::from_der(der).ok().map(|id| id.to_string());
-        assert_eq!(text(&[6, 3, 0x55, 0x1d, 0x0f]).as_deref(), Some("2.5.29.15"));
-        assert!(text(&[6, 6, 0x55, 0x87, 0xff, 0xff, 0xff, 0x7f]).is_some());
-        assert_eq!(text(&[6, 6, 0x55, 0x88, 0x80, 0x80, 0x80, 0]), None);
-        assert_eq!(text(&[6, 2, 0x55, 0x80]), None);
-        assert_eq!(text(&[6, 3, 0x55, 0x80, 1]), None);
-        assert_eq!(text(&[6, 0]), None);
+    fn oid_decoding_rejects_non_minimal_and_oversized_components() {
+        let decode_oid = |der| Oid::from_der(der).ok().map(|id| id.to_string());
+        assert_eq!(decode_oid(&[6, 3, 0x55, 0x1d, 0x0f]).as_deref(), Some("2.5.29.15"));
+        assert!(decode_oid(&[6, 6, 0x55, 0x87, 0xff, 0xff, 0xff, 0x7f]).is_some());
+        assert_eq!(decode_oid(&[6, 6, 0x55, 0x88, 0x80, 0x80, 0x80, 0]), None);
+        assert_eq!(decode_oid(&[6, 2, 0x55, 0x80]), None);
+        assert_eq!(decode_oid(&[6, 3, 0x55, 0x80, 1]), None);
+        assert_eq!(decode_oid(&[6, 0]), None);
     }
 }

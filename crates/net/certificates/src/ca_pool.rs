@@ -1,8 +1,8 @@
 //! Trusted CAs, and the search for certificate chains.
 //!
-//! The search is that of Go's `x509.Certificate.Verify`. Trusted certificates are tried first, and
-//! then the certificates of the other side. Certificates with a matching key identifier come first.
-//! At most [`CHAIN_SIGNATURES_MAX`] candidates are tried. So both programs find the same chains.
+//! The search mirrors Go's `x509.Certificate.Verify`, so both implementations find the same chains.
+//! It tries the trusted certificates before those that the peer presented, prefers certificates
+//! with a matching key identifier, and gives up after [`CHAIN_SIGNATURES_MAX`] candidates.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,16 +11,16 @@ use mainstay_types::limits::CHAIN_SIGNATURES_MAX;
 use rustls_pki_types::CertificateDer;
 
 use crate::certificate::Certificate;
+use crate::chain_error::{Fault, Refusal};
 use crate::errors::{FileError, SignatureError};
 use crate::extensions::Purpose;
 use crate::policies;
-use crate::refusal::{Fault, Refusal};
 use crate::signature::{PublicKey, RSA_BITS_MAX};
-use crate::{name, time, weakness};
+use crate::{distinguished_name, time, weakness};
 
 /// Certificates that may be issuers, indexed by their subjects.
 #[derive(Clone, Debug, Default)]
-struct Pool {
+struct CertificateIndex {
     certificates: Vec<Certificate>,
     by_subject: BTreeMap<Vec<u8>, Vec<usize>>,
 }
@@ -28,78 +28,85 @@ struct Pool {
 /// Set of trusted certificates.
 #[derive(Clone, Debug, Default)]
 pub struct CaPool {
-    pool: Pool,
-    /// File of the certificates, for error messages.
+    pool: CertificateIndex,
+    /// The file from which the certificates were loaded, for error messages.
     file: Option<PathBuf>,
 }
 
-impl Pool {
+impl CertificateIndex {
     fn add(&mut self, certificate: Certificate) {
-        if self.has(&certificate) {
+        if self.contains(&certificate) {
             return;
         }
-        let same = self.by_subject.entry(certificate.subject.clone()).or_default();
-        same.push(self.certificates.len());
+
+        let positions = self.by_subject.entry(certificate.subject.clone()).or_default();
+        positions.push(self.certificates.len());
         self.certificates.push(certificate);
     }
 
-    fn named(&self, subject: &[u8]) -> impl Iterator<Item = &Certificate> {
+    fn find_by_subject(&self, subject: &[u8]) -> impl Iterator<Item = &Certificate> {
         let positions = self.by_subject.get(subject).into_iter().flatten();
         positions.map(|position| &self.certificates[*position])
     }
 
-    fn has(&self, certificate: &Certificate) -> bool {
-        self.named(&certificate.subject).any(|known| known.der == certificate.der)
+    fn contains(&self, certificate: &Certificate) -> bool {
+        self.find_by_subject(&certificate.subject).any(|existing| existing.der == certificate.der)
     }
 
-    /// Returns the certificates that may have signed `child`. Certificates with a matching key
-    /// identifier come first. Next are pairs in which one of the two has no identifier.
+    /// Returns the certificates that may have signed `child`, most likely first: those whose key
+    /// identifier matches, then those where one side has no identifier, then the mismatches.
     fn issuer_candidates(&self, child: &Certificate) -> Vec<&Certificate> {
-        let wanted = &child.extensions.authority_key;
-        let mut parents: Vec<_> = self.named(&child.issuer).collect();
+        let authority_key_id = &child.extensions.authority_key_id;
+        let mut parents: Vec<_> = self.find_by_subject(&child.issuer).collect();
         parents.sort_by_key(|parent| {
-            let own = &parent.extensions.subject_key;
-            if own == wanted { 0 } else { 1 + u8::from(!own.is_empty() && !wanted.is_empty()) }
+            let subject_key_id = &parent.extensions.subject_key_id;
+            if subject_key_id == authority_key_id {
+                0
+            } else if subject_key_id.is_empty() || authority_key_id.is_empty() {
+                1
+            } else {
+                2
+            }
         });
         parents
     }
 }
 
 impl CaPool {
-    /// Trusts all certificates in a file.
+    /// Creates a pool that trusts `certificates`, which were read from `file`.
     ///
     /// # Errors
-    /// A certificate cannot be parsed.
+    /// Fails if a certificate cannot be parsed.
     pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<CaPool, FileError> {
-        let mut all = CaPool { pool: Pool::default(), file: Some(file.to_owned()) };
+        let mut ca_pool = CaPool { pool: CertificateIndex::default(), file: Some(file.to_owned()) };
         for (position, der) in certificates.iter().enumerate() {
-            let certificate =
-                Certificate::read(der).map_err(|why| FileError::Certificate(position + 1, why))?;
+            let certificate = Certificate::read(der)
+                .map_err(|error| FileError::Certificate(position + 1, error))?;
             weakness::warn_if_file_weak(&certificate, file);
-            all.pool.add(certificate);
+            ca_pool.pool.add(certificate);
         }
-        Ok(all)
+        Ok(ca_pool)
     }
 
     /// Adds a certificate. Ignores it if it cannot be parsed, because the system's trust store may
     /// contain unusual ones.
-    pub(crate) fn add_readable(&mut self, der: &CertificateDer<'_>) {
+    pub(crate) fn add_if_parsable(&mut self, der: &CertificateDer<'_>) {
         if let Ok(certificate) = Certificate::read(der) {
             self.pool.add(certificate);
         }
     }
 
-    /// Returns the certificates.
+    /// Returns the trusted certificates in the order they were added, without duplicates.
     pub fn certificates(&self) -> &[Certificate] {
         &self.pool.certificates
     }
 
-    /// Verifies that a chain leads to a trusted certificate at `now`, in seconds since 1970, and is
-    /// valid for `purpose`. The leaf must come first. The certificate of a server must also be
-    /// valid for `host`.
+    /// Verifies that `chain` leads to a trusted certificate and is valid for `purpose` at `now`, in
+    /// Unix seconds. The leaf must come first, and must be valid for `host` if one is given.
+    /// Returns the parsed leaf.
     ///
     /// # Errors
-    /// The reason why the chain is refused.
+    /// Fails if a certificate is malformed or no valid chain exists.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -107,20 +114,29 @@ impl CaPool {
         host: Option<&str>,
         now: i64,
     ) -> Result<Certificate, Refusal> {
-        let mut shown = Vec::with_capacity(chain.len());
+        let mut peer_certificates = Vec::with_capacity(chain.len());
         for (position, der) in chain.iter().enumerate() {
-            shown.push(parse_presented(der).map_err(|refusal| {
-                refusal.of(|| format!("{} of {} that were presented", position + 1, chain.len()))
-            })?);
+            let describe_position =
+                || format!("{} of {} that were presented", position + 1, chain.len());
+            let certificate = parse_peer_certificate(der)
+                .map_err(|error| error.with_certificate(describe_position))?;
+            peer_certificates.push(certificate);
         }
-        let mut shown = shown.into_iter();
-        let malformed = || Refusal::new(Fault::Malformed, "no certificate was presented");
-        let leaf = shown.next().ok_or_else(malformed)?;
-        let mut others = Pool::default();
-        shown.for_each(|certificate| others.add(certificate));
-        let mut search = Search { trusted: self, purpose, now, tried: 0, first_refusal: None };
-        let verified = search.verify(&leaf, &others, host);
-        verified.map_err(|refusal| refusal.of(|| self.describe(&leaf)))?;
+
+        let mut peer_certificates = peer_certificates.into_iter();
+        let Some(leaf) = peer_certificates.next() else {
+            return Err(Refusal::new(Fault::Malformed, "no certificate was presented"));
+        };
+        let mut intermediates = CertificateIndex::default();
+        for certificate in peer_certificates {
+            intermediates.add(certificate);
+        }
+
+        let mut search =
+            ChainSearch { roots: self, purpose, now, candidates_tried: 0, first_chain_error: None };
+        search
+            .verify(&leaf, &intermediates, host)
+            .map_err(|error| error.with_certificate(|| self.describe(&leaf)))?;
         weakness::warn_if_peer_weak(&leaf);
         Ok(leaf)
     }
@@ -128,7 +144,7 @@ impl CaPool {
     /// Returns the description of a certificate for error messages, with its file if it is trusted.
     fn describe(&self, certificate: &Certificate) -> String {
         match &self.file {
-            Some(file) if self.pool.has(certificate) => {
+            Some(file) if self.pool.contains(certificate) => {
                 format!("{certificate} in {}", file.display())
             }
             _ => certificate.to_string(),
@@ -136,28 +152,29 @@ impl CaPool {
     }
 }
 
-/// Parses a certificate of the other side. Like Go, refuses keys that are too long before any
-/// verification.
-fn parse_presented(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
-    let certificate = Certificate::read(der).map_err(|why| Refusal::new(Fault::Malformed, why))?;
+/// Parses a certificate that the peer presented. Like Go, rejects oversized RSA keys before
+/// verifying any signature.
+fn parse_peer_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
+    let certificate =
+        Certificate::read(der).map_err(|reason| Refusal::new(Fault::Malformed, reason))?;
     match certificate.key {
         PublicKey::Rsa { bits, .. } if bits > RSA_BITS_MAX => {
-            let why = format!("RSA key of {bits} bits is longer than {RSA_BITS_MAX}");
-            Err(Refusal::new(Fault::Invalid, why))
+            let reason = format!("RSA key of {bits} bits is longer than {RSA_BITS_MAX}");
+            Err(Refusal::new(Fault::Invalid, reason))
         }
         _ => Ok(certificate),
     }
 }
 
-/// One search for a chain.
-struct Search<'a> {
-    trusted: &'a CaPool,
+/// State of a depth-first search for a chain from a leaf to a trusted certificate.
+struct ChainSearch<'a> {
+    roots: &'a CaPool,
     purpose: Purpose,
+    /// The time of the verification, in Unix seconds.
     now: i64,
-    /// Number of candidates that were tried.
-    tried: usize,
-    /// Reason why the first complete chain was refused.
-    first_refusal: Option<Refusal>,
+    candidates_tried: usize,
+    /// Why the first complete chain was rejected. Takes precedence over other errors.
+    first_chain_error: Option<Refusal>,
 }
 
 /// Position of a certificate in a chain.
@@ -168,154 +185,169 @@ enum ChainPosition {
     Root,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ChainSearch<'a> {
     fn verify(
         &mut self,
         leaf: &'a Certificate,
-        others: &'a Pool,
+        intermediates: &'a CertificateIndex,
         host: Option<&str>,
     ) -> Result<(), Refusal> {
         self.check_certificate(leaf, ChainPosition::Leaf, 0)?;
         if let Some(host) = host {
             check_host(leaf, host)?;
         }
-        if !leaf.key.signs_handshakes() {
+        if !leaf.key.can_sign_handshakes() {
             return Err(Refusal::new(Fault::Invalid, "unsupported type of public key"));
         }
-        if self.trusted.pool.has(leaf) {
+
+        if self.roots.pool.contains(leaf) {
             return self.check_chain(&[leaf]);
         }
-        let found = self.extend(others, &mut vec![leaf], leaf);
-        found.map_err(|refusal| self.first_refusal.take().unwrap_or(refusal))
+        self.extend_chain(intermediates, &mut vec![leaf], leaf)
+            .map_err(|error| self.first_chain_error.take().unwrap_or(error))
     }
 
     /// Searches for a complete chain that begins with `chain`, whose last certificate is `child`.
-    fn extend(
+    fn extend_chain(
         &mut self,
-        others: &'a Pool,
+        intermediates: &'a CertificateIndex,
         chain: &mut Vec<&'a Certificate>,
         child: &'a Certificate,
     ) -> Result<(), Refusal> {
-        let mut hint = None;
-        let mut last = None;
-        let trusted = self.trusted;
+        let mut first_signature_error = None;
+        let mut last_error = None;
+        let roots = self.roots;
+
         for (position, pool) in
-            [(ChainPosition::Root, &trusted.pool), (ChainPosition::Intermediate, others)]
+            [(ChainPosition::Root, &roots.pool), (ChainPosition::Intermediate, intermediates)]
         {
             for candidate in pool.issuer_candidates(child) {
-                self.tried += 1;
-                if self.tried > CHAIN_SIGNATURES_MAX {
-                    let why = "too many certificates to try";
-                    return Err(Refusal::new(Fault::Invalid, why));
+                self.candidates_tried += 1;
+                if self.candidates_tried > CHAIN_SIGNATURES_MAX {
+                    let reason = "too many certificates to try";
+                    return Err(Refusal::new(Fault::Invalid, reason));
                 }
                 if chain_contains(chain, candidate) {
                     continue;
                 }
-                if let Err(why) = check_signature(child, candidate) {
-                    hint.get_or_insert((why, candidate));
+                if let Err(reason) = check_signature(child, candidate) {
+                    first_signature_error.get_or_insert((reason, candidate));
                     continue;
                 }
-                if let Err(refusal) = self.check_certificate(candidate, position, chain.len() - 1) {
-                    last = Some(refusal.of(|| trusted.describe(candidate)));
+
+                if let Err(error) = self.check_certificate(candidate, position, chain.len() - 1) {
+                    last_error = Some(error.with_certificate(|| roots.describe(candidate)));
                     continue;
                 }
+
                 chain.push(candidate);
-                let found = match position {
+                let result = match position {
                     ChainPosition::Root => self.check_chain(chain),
-                    _ => self.extend(others, chain, candidate),
+                    _ => self.extend_chain(intermediates, chain, candidate),
                 };
                 chain.pop();
-                match found {
+
+                match result {
                     Ok(()) if position == ChainPosition::Root => return Ok(()),
                     Ok(()) => {
                         weakness::warn_if_peer_weak(candidate);
                         return Ok(());
                     }
-                    Err(refusal) => last = Some(refusal),
+                    Err(error) => last_error = Some(error),
                 }
             }
         }
-        Err(last.unwrap_or_else(|| unknown_authority(trusted, child, hint)))
+
+        Err(last_error
+            .unwrap_or_else(|| unknown_authority_error(roots, child, first_signature_error)))
     }
 
-    /// Checks a certificate for its position in a chain. `between` is the number of certificates
-    /// between it and the leaf.
+    /// Checks that a certificate is valid at its position in a chain. `intermediate_count` is the
+    /// number of certificates between it and the leaf.
     fn check_certificate(
         &self,
         certificate: &Certificate,
         position: ChainPosition,
-        between: usize,
+        intermediate_count: usize,
     ) -> Result<(), Refusal> {
         let extensions = &certificate.extensions;
         if let Some(oid) = &extensions.unhandled {
-            let why = format!("unhandled critical extension {oid}");
-            return Err(Refusal::new(Fault::Invalid, why));
+            let reason = format!("unhandled critical extension {oid}");
+            return Err(Refusal::new(Fault::Invalid, reason));
         }
-        let (from, until) = certificate.validity();
-        if self.now < from || self.now > until {
-            let (side, limit) = if self.now < from { ("before", from) } else { ("after", until) };
+
+        let (not_before, not_after) = certificate.validity();
+        if self.now < not_before || self.now > not_after {
+            let (relation, limit) =
+                if self.now < not_before { ("before", not_before) } else { ("after", not_after) };
             let now = time::format_rfc3339(self.now);
             let limit = time::format_rfc3339(limit);
-            let why = format!(
-                "certificate has expired or is not yet valid: current time {now} is {side} {limit}"
+            let reason = format!(
+                "certificate has expired or is not yet valid: current time {now} is {relation} {limit}"
             );
-            return Err(Refusal::new(Fault::Expired, why));
+            return Err(Refusal::new(Fault::Expired, reason));
         }
+
         if position == ChainPosition::Intermediate
             && !extensions.basic.is_some_and(|basic| basic.is_ca)
         {
-            let why = "certificate is not authorized to sign other certificates";
-            return Err(Refusal::new(Fault::Invalid, why));
+            let reason = "certificate is not authorized to sign other certificates";
+            return Err(Refusal::new(Fault::Invalid, reason));
         }
-        let longest = extensions.basic.and_then(|basic| basic.path_length);
+
+        let max_path_length = extensions.basic.and_then(|basic| basic.path_length);
         if position != ChainPosition::Leaf
-            && longest.is_some_and(|longest| between as u64 > longest)
+            && max_path_length
+                .is_some_and(|max_path_length| intermediate_count as u64 > max_path_length)
         {
-            let why = "too many intermediates for path length constraint";
-            return Err(Refusal::new(Fault::Invalid, why));
+            let reason = "too many intermediates for path length constraint";
+            return Err(Refusal::new(Fault::Invalid, reason));
         }
         Ok(())
     }
 
     /// Checks a complete chain: policies, purposes and name constraints.
     fn check_chain(&mut self, chain: &[&Certificate]) -> Result<(), Refusal> {
-        let checked = self.evaluate_chain(chain);
-        if let Err(refusal) = &checked {
-            self.first_refusal.get_or_insert_with(|| refusal.clone());
+        let result = self.evaluate_chain(chain);
+        if let Err(error) = &result {
+            self.first_chain_error.get_or_insert_with(|| error.clone());
         }
-        checked
+        result
     }
 
     fn evaluate_chain(&self, chain: &[&Certificate]) -> Result<(), Refusal> {
-        let refuse = |fault, why: String, certificate: &Certificate| {
-            Err(Refusal::new(fault, why).of(|| self.trusted.describe(certificate)))
+        let reject = |kind, reason: String, certificate: &Certificate| {
+            Err(Refusal::new(kind, reason).with_certificate(|| self.roots.describe(certificate)))
         };
-        if !policies::are_satisfied(chain) {
-            let why = "the chain lacks a policy that one of its authorities requires";
-            return refuse(Fault::Invalid, why.to_owned(), chain[0]);
+
+        if !policies::satisfies_policy_constraints(chain) {
+            let reason = "the chain lacks a policy that one of its authorities requires";
+            return reject(Fault::Invalid, reason.to_owned(), chain[0]);
         }
+
         for certificate in chain.iter().rev() {
             let purposes = certificate.extensions.purposes;
-            if purposes.is_some_and(|purposes| !purposes.allow(self.purpose)) {
-                let why = match self.purpose {
+            if purposes.is_some_and(|purposes| !purposes.allows(self.purpose)) {
+                let detail = match self.purpose {
                     Purpose::Client => "the certificate is not valid for clients",
                     Purpose::Server => "the certificate is not valid for servers",
                 };
-                let why = format!("certificate specifies an incompatible key usage: {why}");
-                return refuse(Fault::Purpose, why, certificate);
+                let reason = format!("certificate specifies an incompatible key usage: {detail}");
+                return reject(Fault::Purpose, reason, certificate);
             }
         }
+
         for (position, authority) in chain.iter().enumerate() {
             let Some(constraints) = &authority.extensions.constraints else { continue };
             for certificate in &chain[..position] {
-                if certificate.extensions.names_der.is_none() {
+                if certificate.extensions.alt_names_der.is_none() {
                     continue;
                 }
-                if let Err(why) = constraints.check(&certificate.extensions.names) {
-                    let why = format!(
-                        "a root or intermediate certificate is not authorized to sign for this name: {why}"
+                if let Err(violation) = constraints.check(&certificate.extensions.names) {
+                    let reason = format!(
+                        "a root or intermediate certificate is not authorized to sign for this name: {violation}"
                     );
-                    return refuse(Fault::Invalid, why, authority);
+                    return reject(Fault::Invalid, reason, authority);
                 }
             }
         }
@@ -323,36 +355,38 @@ impl<'a> Search<'a> {
     }
 }
 
-fn unknown_authority(
-    trusted: &CaPool,
+fn unknown_authority_error(
+    roots: &CaPool,
     child: &Certificate,
-    hint: Option<(SignatureError, &Certificate)>,
+    signature_error: Option<(SignatureError, &Certificate)>,
 ) -> Refusal {
-    let mut why = "certificate signed by unknown authority".to_owned();
-    match hint {
+    let mut message = "certificate signed by unknown authority".to_owned();
+    match signature_error {
         Some((reason, candidate)) => {
-            let candidate = trusted.describe(candidate);
-            why += &format!(" (possibly because of \"{reason}\" with the authority {candidate})");
+            let candidate = roots.describe(candidate);
+            message +=
+                &format!(" (possibly because of \"{reason}\" with the authority {candidate})");
         }
-        None => why += &format!(" {:?}", name::format_name(&child.issuer)),
+        None => message += &format!(" {:?}", distinguished_name::format_name(&child.issuer)),
     }
-    Refusal::new(Fault::UnknownAuthority, why).of(|| trusted.describe(child))
+    Refusal::new(Fault::UnknownAuthority, message).with_certificate(|| roots.describe(child))
 }
 
 fn check_host(leaf: &Certificate, host: &str) -> Result<(), Refusal> {
     let names = &leaf.extensions.names;
-    if names.include(host) {
+    if names.matches_host(host) {
         return Ok(());
     }
-    let shown = names.format_names();
-    let why = if !shown.is_empty() {
-        format!("certificate is valid for {shown}, not {host}")
+
+    let valid_names = names.format_names();
+    let reason = if !valid_names.is_empty() {
+        format!("certificate is valid for {valid_names}, not {host}")
     } else if leaf.common_name().is_some_and(|name| name.eq_ignore_ascii_case(host)) {
         "certificate relies on legacy Common Name field, use SANs instead".to_owned()
     } else {
         format!("certificate is not valid for any names, but wanted to match {host}")
     };
-    Err(Refusal::new(Fault::Name, why))
+    Err(Refusal::new(Fault::Name, reason))
 }
 
 /// Checks that `parent` may sign certificates, and that it has signed `child`.
@@ -360,24 +394,24 @@ fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), Sign
     let extensions = &parent.extensions;
     // Certificates before version 3 cannot declare that they are CAs.
     let is_ca = extensions.basic.map_or(parent.version < 3, |basic| basic.is_ca);
-    if !is_ca || extensions.may_sign == Some(false) {
-        return Err(SignatureError::NoCa);
+    if !is_ca || extensions.may_sign_certificates == Some(false) {
+        return Err(SignatureError::IssuerNotCa);
     }
     parent.key.verify(child.scheme, &child.signed, &child.signature)
 }
 
-/// Returns whether a chain already contains this key with this name. Otherwise, CAs that
-/// sign each other would cause endless chains.
+/// Returns whether `chain` already has a certificate with the same subject, key and alternative
+/// names. Without this check, cross-signed CAs would produce endless chains.
 fn chain_contains(chain: &[&Certificate], candidate: &Certificate) -> bool {
-    let same = |one: &&&Certificate| {
-        one.subject == candidate.subject && one.key_info == candidate.key_info
-    };
-    for one in chain.iter().filter(same) {
-        match (&one.extensions.names_der, &candidate.extensions.names_der) {
+    for certificate in chain {
+        if certificate.subject != candidate.subject || certificate.key_info != candidate.key_info {
+            continue;
+        }
+        match (&certificate.extensions.alt_names_der, &candidate.extensions.alt_names_der) {
             (None, None) => return true,
-            // Go also stops here.
+            // Like Go, skip the rest of the chain if only one of the two has alternative names.
             (None, Some(_)) | (Some(_), None) => return false,
-            (Some(own), Some(other)) if own == other => return true,
+            (Some(names), Some(candidate_names)) if names == candidate_names => return true,
             _ => {}
         }
     }

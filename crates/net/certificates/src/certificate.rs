@@ -1,4 +1,4 @@
-//! Parser for certificates, with the rules of Go.
+//! X.509 certificate parser that follows Go's rules.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,20 +7,21 @@ use der::asn1::AnyRef;
 use der::{Decode as _, Encode as _};
 use rustls_pki_types::CertificateDer;
 
-use crate::asn1::{Signed, TbsCertificate};
+use crate::asn1::{SignedEnvelope, TbsCertificate};
+use crate::distinguished_name;
 use crate::errors::ParseError;
 use crate::extensions::Extensions;
-use crate::name;
 use crate::signature::{PublicKey, Scheme};
 
-/// A parsed certificate, which is not verified.
+/// A parsed certificate that has not necessarily been verified.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     pub(crate) der: CertificateDer<'static>,
-    /// 1, 2 or 3.
+    /// The X.509 version: 1, 2 or 3.
     pub(crate) version: u8,
     pub(crate) serial: Vec<u8>,
-    /// The part that is signed.
+    /// The `TBSCertificate` in DER, which is what the signature covers.
+    // RENAME signed=signed_bytes
     pub(crate) signed: Vec<u8>,
     pub(crate) scheme: Scheme,
     pub(crate) signature: Vec<u8>,
@@ -35,47 +36,55 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Parses a certificate in DER.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// A description of the first fault.
+    /// Fails at the first part of the certificate that is malformed or unsupported.
+    // RENAME read=from_der
     pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, ParseError> {
-        let malformed = |error: der::Error| ParseError::Der("certificate", error);
-        let bytes = |part: AnyRef<'_>| part.to_der().map_err(malformed);
-        let outer = Signed::from_der(der).map_err(malformed)?;
-        let inner: TbsCertificate<'_> = outer.content.decode_as().map_err(malformed)?;
-        let version = Some(inner.version.unwrap_or(0)).filter(|number| *number < 3);
-        let version = version.ok_or(ParseError::Malformed("version"))? + 1;
-        let serial = match inner.serial.as_bytes() {
+        let to_parse_error = |error: der::Error| ParseError::Der("certificate", error);
+        let encode = |part: AnyRef<'_>| part.to_der().map_err(to_parse_error);
+        let envelope = SignedEnvelope::from_der(der).map_err(to_parse_error)?;
+        let content: TbsCertificate<'_> = envelope.content.decode_as().map_err(to_parse_error)?;
+        // The version is encoded zero-based.
+        let encoded_version = content.version.unwrap_or(0);
+        if encoded_version >= 3 {
+            return Err(ParseError::Malformed("version"));
+        }
+        let version = encoded_version + 1;
+        let serial = match content.serial.as_bytes() {
             [0x80..=0xff, ..] => return Err(ParseError::NegativeSerial),
             [0, serial @ ..] | serial => serial.to_vec(),
         };
-        if inner.algorithm != outer.algorithm {
+        if content.algorithm != envelope.algorithm {
             return Err(ParseError::AlgorithmsDiffer);
         }
-        let issuer = bytes(inner.issuer)?;
-        let subject = bytes(inner.subject)?;
-        name::attributes(&issuer).ok_or(ParseError::Malformed("issuer"))?;
-        name::attributes(&subject).ok_or(ParseError::Malformed("subject"))?;
-        let of_subject = |why| ParseError::Key(why, name::format_name(&subject));
+
+        let issuer = encode(content.issuer)?;
+        let subject = encode(content.subject)?;
+        distinguished_name::parse_attributes(&issuer).ok_or(ParseError::Malformed("issuer"))?;
+        distinguished_name::parse_attributes(&subject).ok_or(ParseError::Malformed("subject"))?;
+
+        let to_key_error =
+            |error| ParseError::Key(error, distinguished_name::format_name(&subject));
         // Only version 3 has extensions. Go ignores this part in other versions.
-        let extensions = inner.extensions.filter(|_| version == 3).map(Extensions::read);
+        let extensions = content.extensions.filter(|_| version == 3).map(Extensions::parse);
         Ok(Certificate {
             der: der.clone().into_owned(),
             version,
             serial,
-            signed: bytes(outer.content)?,
-            scheme: Scheme::read(inner.algorithm)
+            signed: encode(envelope.content)?,
+            scheme: Scheme::parse(content.algorithm)
                 .ok_or(ParseError::Malformed("signature algorithm"))?,
-            signature: outer
+            signature: envelope
                 .signature
                 .as_bytes()
                 .ok_or(ParseError::Malformed("signature"))?
                 .to_vec(),
-            not_before: inner.validity.not_before.0,
-            not_after: inner.validity.not_after.0,
-            key_info: bytes(inner.key_info)?,
-            key: PublicKey::read(inner.key_info).map_err(of_subject)?,
+            not_before: content.validity.not_before.0,
+            not_after: content.validity.not_after.0,
+            key_info: encode(content.key_info)?,
+            key: PublicKey::parse(content.key_info).map_err(to_key_error)?,
             extensions: extensions.transpose()?.unwrap_or_default(),
             issuer,
             subject,
@@ -89,7 +98,7 @@ impl Certificate {
 
     /// Returns the common name of the subject. If there are several, returns the last.
     pub fn common_name(&self) -> Option<String> {
-        name::common_name(&self.subject)
+        distinguished_name::common_name(&self.subject)
     }
 
     /// Returns the serial number, big-endian and without leading zeros.
@@ -97,7 +106,7 @@ impl Certificate {
         &self.serial
     }
 
-    /// Returns the start and the end of the validity, in seconds since 1970.
+    /// Returns the start and end of the validity period, in Unix seconds.
     pub fn validity(&self) -> (i64, i64) {
         (self.not_before, self.not_after)
     }
@@ -113,19 +122,21 @@ impl Certificate {
     }
 
     /// Returns whether the certificate is valid for a host, which is an IP address or a name.
+    // RENAME is_for=is_valid_for_host
     pub fn is_for(&self, host: &str) -> bool {
-        self.extensions.names.include(host)
+        self.extensions.names.matches_host(host)
     }
 
-    /// Returns whether a server may use the certificate. That is the case if its purposes include
-    /// servers, or if it has none.
+    /// Returns whether a server may use the certificate, which is the case if its extended key
+    /// usage includes server authentication or is absent.
+    // RENAME may_serve=allows_server_auth
     pub fn may_serve(&self) -> bool {
-        self.extensions.purposes.as_ref().is_none_or(|purposes| purposes.allow_servers())
+        self.extensions.purposes.as_ref().is_none_or(|purposes| purposes.allows_servers())
     }
 
     /// Returns the subject, or the serial number if the subject is empty.
     pub(crate) fn description(&self) -> String {
-        let subject = name::format_name(&self.subject);
+        let subject = distinguished_name::format_name(&self.subject);
         if !subject.is_empty() {
             return subject;
         }

@@ -1,8 +1,8 @@
 //! Name constraints (RFC 5280, 4.2.1.10): the names for which a CA may sign.
 //!
-//! Go searches a sorted list, from which constraints within other constraints were removed. For
-//! unusual constraints, such as a network with bits outside its mask, that search misses some
-//! matches. This module uses the same search, so that both programs decide alike.
+//! Go searches a sorted list from which nested constraints have been removed. For unusual
+//! constraints, such as a network with bits set outside its mask, that search misses some matches.
+//! This module uses the same search, so that both implementations accept the same certificates.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -10,9 +10,9 @@ use std::net::IpAddr;
 
 use der::{Decode as _, Tagged as _};
 
+use crate::alt_names::{AltNames, EncodedIp, is_domain};
 use crate::asn1::{NameConstraints, Subtree, general_name};
 use crate::errors::{ConstraintError, ParseError};
-use crate::names::{Address, Names, is_domain};
 
 /// Permitted and excluded names of a CA.
 #[derive(Clone, Debug, Default)]
@@ -21,23 +21,23 @@ pub(crate) struct Constraints {
     excluded: Subtrees,
 }
 
-/// Constraints by kind of name. Without constraints of its kind, a name is not restricted.
+/// Constraints grouped by kind of name. A kind that has no constraints is unrestricted.
 #[derive(Clone, Debug, Default)]
 struct Subtrees {
-    dns: Domains,
+    dns: DomainSet,
     networks_v4: Vec<Network>,
     networks_v6: Vec<Network>,
     /// Domains of email addresses.
-    emails: Domains,
-    mailboxes: Vec<Mailbox>,
-    uris: Domains,
+    emails: DomainSet,
+    mailboxes: Vec<EmailAddress>,
+    uris: DomainSet,
 }
 
-/// Sorted domains, none of which is within another.
+/// A sorted set of domains in which no entry is a subdomain of another.
 #[derive(Clone, Debug, Default)]
-struct Domains {
+struct DomainSet {
     /// Whether there is an empty constraint, which matches all names.
-    all: bool,
+    matches_all: bool,
     sorted: Vec<String>,
     /// The domains without their first label, in lower case.
     parents: BTreeSet<String>,
@@ -45,70 +45,91 @@ struct Domains {
 
 #[derive(Clone, Debug)]
 struct Network {
-    address: Address,
+    address: EncodedIp,
     mask: Vec<u8>,
 }
 
 /// An email address (RFC 2821), with the domain in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Mailbox {
+struct EmailAddress {
     local: String,
     domain: String,
 }
 
 impl Constraints {
     /// Parses the extension. Also returns whether all kinds of constraints in it are supported.
-    pub(crate) fn read(value: &[u8]) -> Result<(Constraints, bool), ParseError> {
-        let malformed = || ParseError::Malformed("name constraints");
-        let both = NameConstraints::from_der(value).map_err(|_| malformed())?;
-        let [permitted, excluded] = [both.permitted, both.excluded].map(Option::unwrap_or_default);
+    pub(crate) fn parse(value: &[u8]) -> Result<(Constraints, bool), ParseError> {
+        let malformed_error = || ParseError::Malformed("name constraints");
+        let extension = NameConstraints::from_der(value).map_err(|_| malformed_error())?;
+        let permitted = extension.permitted.unwrap_or_default();
+        let excluded = extension.excluded.unwrap_or_default();
         if permitted.is_empty() && excluded.is_empty() {
             return Err(ParseError::EmptyConstraints);
         }
-        let mut is_complete = true;
-        let mut read = |list| Subtrees::read(list, &mut is_complete).ok_or_else(malformed);
-        let constraints = Constraints { permitted: read(permitted)?, excluded: read(excluded)? };
-        Ok((constraints, is_complete))
+
+        let mut is_fully_supported = true;
+        let permitted =
+            Subtrees::parse(permitted, &mut is_fully_supported).ok_or_else(malformed_error)?;
+        let excluded =
+            Subtrees::parse(excluded, &mut is_fully_supported).ok_or_else(malformed_error)?;
+        Ok((Constraints { permitted, excluded }, is_fully_supported))
     }
 
     /// Checks all names of a certificate against these constraints.
     ///
     /// # Errors
-    /// A description of the first name that is not allowed.
-    pub(crate) fn check(&self, names: &Names) -> Result<(), ConstraintError> {
+    /// Fails at the first name that is malformed or not allowed.
+    pub(crate) fn check(&self, names: &AltNames) -> Result<(), ConstraintError> {
         let hosts: Vec<String> =
             names.uri_hosts.iter().map(|host| uri_domain(host)).collect::<Result<_, _>>()?;
-        let mailboxes = names.emails.iter().map(|email| {
-            Mailbox::read(email)
-                .ok_or_else(|| ConstraintError::Malformed("email address", email.clone()))
-        });
-        let mailboxes: Vec<Mailbox> = mailboxes.collect::<Result<_, _>>()?;
-        let permitted = &self.permitted;
-        let excluded = &self.excluded;
+        let mailboxes: Vec<EmailAddress> = names
+            .emails
+            .iter()
+            .map(|email| {
+                EmailAddress::parse(email)
+                    .ok_or_else(|| ConstraintError::Malformed("email address", email.clone()))
+            })
+            .collect::<Result<_, _>>()?;
+
+        let Constraints { permitted, excluded } = self;
         for address in &names.addresses {
-            let permits = !permitted.has_networks() || permitted.have_address(*address);
-            check_name("IP address", &address.to_ip(), permits, excluded.have_address(*address))?;
+            let is_permitted = !permitted.has_networks() || permitted.contains_address(*address);
+            check_name(
+                "IP address",
+                &address.to_ip(),
+                is_permitted,
+                excluded.contains_address(*address),
+            )?;
         }
-        let domain = |kind: &'static str, name: &str, permitted: &Domains, excluded: &Domains| {
-            if !is_domain(name, false) {
-                return Err(ConstraintError::Malformed(kind, name.to_owned()));
-            }
-            let permits = permitted.is_empty() || permitted.have(name);
-            check_name(kind, &name, permits, excluded.overlaps(name))
-        };
+
+        let check_domain =
+            |kind: &'static str, name: &str, permitted: &DomainSet, excluded: &DomainSet| {
+                if !is_domain(name, false) {
+                    return Err(ConstraintError::Malformed(kind, name.to_owned()));
+                }
+                let is_permitted = permitted.is_empty() || permitted.contains(name);
+                check_name(kind, &name, is_permitted, excluded.overlaps(name))
+            };
         for name in &names.dns {
-            domain("DNS name", name, &permitted.dns, &excluded.dns)?;
+            check_domain("DNS name", name, &permitted.dns, &excluded.dns)?;
         }
         for host in &hosts {
-            domain("URI host", host, &permitted.uris, &excluded.uris)?;
+            check_domain("URI host", host, &permitted.uris, &excluded.uris)?;
         }
+
         for mailbox in &mailboxes {
-            let shown = format!("{}@{}", mailbox.local, mailbox.domain);
+            let email = format!("{}@{}", mailbox.local, mailbox.domain);
             if !is_domain(&mailbox.domain, false) {
-                return Err(ConstraintError::Malformed("email address", shown));
+                return Err(ConstraintError::Malformed("email address", email));
             }
-            let permits = !permitted.has_emails() || permitted.have_mailbox(mailbox, false);
-            check_name("email address", &shown, permits, excluded.have_mailbox(mailbox, true))?;
+            let is_permitted =
+                !permitted.has_emails() || permitted.contains_mailbox(mailbox, false);
+            check_name(
+                "email address",
+                &email,
+                is_permitted,
+                excluded.contains_mailbox(mailbox, true),
+            )?;
         }
         Ok(())
     }
@@ -117,69 +138,78 @@ impl Constraints {
 fn check_name(
     kind: &'static str,
     name: &dyn std::fmt::Display,
-    permits: bool,
-    excludes: bool,
+    is_permitted: bool,
+    is_excluded: bool,
 ) -> Result<(), ConstraintError> {
     let name = name.to_string();
-    if !permits {
+    if !is_permitted {
         return Err(ConstraintError::NotPermitted(kind, name));
     }
-    if excludes { Err(ConstraintError::Excluded(kind, name)) } else { Ok(()) }
+    if is_excluded { Err(ConstraintError::Excluded(kind, name)) } else { Ok(()) }
 }
 
 impl Subtrees {
-    fn read(list: Vec<Subtree<'_>>, is_complete: &mut bool) -> Option<Subtrees> {
-        let mut found = Subtrees::default();
-        let mut dns = Vec::new();
-        let mut emails = Vec::new();
-        let mut uris = Vec::new();
+    /// Returns `None` if a constraint is malformed. Clears `is_fully_supported` if one is of a kind
+    /// that cannot be checked.
+    fn parse(list: Vec<Subtree<'_>>, is_fully_supported: &mut bool) -> Option<Subtrees> {
+        let mut subtrees = Subtrees::default();
+        let mut dns_domains = Vec::new();
+        let mut email_domains = Vec::new();
+        let mut uri_domains = Vec::new();
+
         for Subtree { base, .. } in list {
-            let text = || str::from_utf8(base.value()).ok().filter(|text| text.is_ascii());
-            let domain = || text().filter(|text| is_domain(text, true)).map(str::to_owned);
+            let text = str::from_utf8(base.value()).ok().filter(|text| text.is_ascii());
+            let domain = text.filter(|text| is_domain(text, true)).map(str::to_owned);
             match base.tag() {
-                general_name::EMAIL => match text()? {
+                general_name::EMAIL => match text? {
                     mailbox if mailbox.contains('@') => {
-                        found.mailboxes.push(Mailbox::read(mailbox)?);
+                        subtrees.mailboxes.push(EmailAddress::parse(mailbox)?);
                     }
-                    _ => emails.push(domain()?),
+                    _ => email_domains.push(domain?),
                 },
-                general_name::DNS => dns.push(domain()?),
+                general_name::DNS => dns_domains.push(domain?),
                 general_name::URI => {
-                    uris.push(domain().filter(|domain| domain.parse::<IpAddr>().is_err())?)
+                    uri_domains.push(domain.filter(|domain| domain.parse::<IpAddr>().is_err())?)
                 }
                 general_name::ADDRESS => {
-                    let network = Network::read(base.value())?;
+                    let network = Network::parse(base.value())?;
                     match network.address {
-                        Address::V4(_) => found.networks_v4.push(network),
-                        Address::V6(_) => found.networks_v6.push(network),
+                        EncodedIp::V4(_) => subtrees.networks_v4.push(network),
+                        EncodedIp::V6(_) => subtrees.networks_v6.push(network),
                     }
                 }
-                // Go reads tags of one byte only.
+                // Go only supports single-byte tags.
                 tag if tag.number().value() > 30 => return None,
-                _ => *is_complete = false,
+                _ => *is_fully_supported = false,
             }
         }
-        (found.dns, found.emails, found.uris) =
-            (Domains::sorted(dns), Domains::sorted(emails), Domains::sorted(uris));
-        for networks in [&mut found.networks_v4, &mut found.networks_v6] {
+
+        subtrees.dns = DomainSet::new(dns_domains);
+        subtrees.emails = DomainSet::new(email_domains);
+        subtrees.uris = DomainSet::new(uri_domains);
+        for networks in [&mut subtrees.networks_v4, &mut subtrees.networks_v6] {
             networks.sort_by(|a, b| (a.bytes(), &a.mask).cmp(&(b.bytes(), &b.mask)));
-            networks.dedup_by(|later, kept| kept.has(later.address) && kept.has(later.last()));
+            networks.dedup_by(|next, previous| {
+                previous.contains(next.address) && previous.contains(next.last_address())
+            });
         }
-        Some(found)
+        Some(subtrees)
     }
 
     fn has_networks(&self) -> bool {
         !self.networks_v4.is_empty() || !self.networks_v6.is_empty()
     }
 
-    fn have_address(&self, address: Address) -> bool {
+    fn contains_address(&self, address: EncodedIp) -> bool {
         let (networks, bytes) = match &address {
-            Address::V4(bytes) => (&self.networks_v4, &bytes[..]),
-            Address::V6(bytes) => (&self.networks_v6, &bytes[..]),
+            EncodedIp::V4(bytes) => (&self.networks_v4, &bytes[..]),
+            EncodedIp::V6(bytes) => (&self.networks_v6, &bytes[..]),
         };
         match networks.binary_search_by(|network| network.bytes().cmp(bytes)) {
             Ok(_) => true,
-            Err(at) => networks.get(at.saturating_sub(1)).is_some_and(|one| one.has(address)),
+            Err(index) => networks
+                .get(index.saturating_sub(1))
+                .is_some_and(|network| network.contains(address)),
         }
     }
 
@@ -187,123 +217,135 @@ impl Subtrees {
         !self.emails.is_empty() || !self.mailboxes.is_empty()
     }
 
-    fn have_mailbox(&self, mailbox: &Mailbox, excludes: bool) -> bool {
-        let domain = &mailbox.domain;
-        let by_domain = || match excludes {
-            true => self.emails.overlaps(domain),
-            false => self.emails.have(domain),
-        };
-        self.mailboxes.contains(mailbox) || by_domain()
+    fn contains_mailbox(&self, mailbox: &EmailAddress, is_exclusion: bool) -> bool {
+        if self.mailboxes.contains(mailbox) {
+            return true;
+        }
+        if is_exclusion {
+            self.emails.overlaps(&mailbox.domain)
+        } else {
+            self.emails.contains(&mailbox.domain)
+        }
     }
 }
 
 impl Network {
-    fn read(value: &[u8]) -> Option<Network> {
+    fn parse(value: &[u8]) -> Option<Network> {
         let (address, mask) = value.split_at(value.len() / 2);
         // A valid mask consists of ones, followed by zeros.
-        let mut rest = mask.iter().skip_while(|byte| **byte == 0xff);
-        let first = rest.next().copied().unwrap_or_default();
-        let is_mask = first.leading_ones() == first.count_ones() && rest.all(|byte| *byte == 0);
-        let network = Network { address: Address::read(address)?, mask: mask.to_vec() };
-        (address.len() == mask.len() && is_mask).then_some(network)
+        let mut mask_tail = mask.iter().skip_while(|byte| **byte == 0xff);
+        let boundary_byte = mask_tail.next().copied().unwrap_or_default();
+        let is_valid_mask = boundary_byte.leading_ones() == boundary_byte.count_ones()
+            && mask_tail.all(|byte| *byte == 0);
+
+        let network = Network { address: EncodedIp::parse(address)?, mask: mask.to_vec() };
+        (address.len() == mask.len() && is_valid_mask).then_some(network)
     }
 
     fn bytes(&self) -> &[u8] {
         match &self.address {
-            Address::V4(bytes) => bytes,
-            Address::V6(bytes) => bytes,
+            EncodedIp::V4(bytes) => bytes,
+            EncodedIp::V6(bytes) => bytes,
         }
     }
 
-    /// Returns the last address of the network.
-    fn last(&self) -> Address {
-        let bytes: Vec<u8> = self.bytes().iter().zip(&self.mask).map(|(a, m)| a | !m).collect();
-        Address::read(&bytes).unwrap_or(self.address)
+    fn last_address(&self) -> EncodedIp {
+        let bytes: Vec<u8> =
+            self.bytes().iter().zip(&self.mask).map(|(byte, mask)| byte | !mask).collect();
+        EncodedIp::parse(&bytes).unwrap_or(self.address)
     }
 
-    /// Returns whether an address is in the network. Like Go, treats an IPv4 address in 16 bytes as
-    /// one in 4 bytes.
-    fn has(&self, address: Address) -> bool {
-        let short = |bytes: &[u8]| match bytes {
-            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, rest @ ..] if rest.len() == 4 => {
-                rest.to_vec()
+    /// Returns whether `address` is in the network. Like Go, treats an IPv4-mapped IPv6 address as
+    /// an IPv4 address.
+    fn contains(&self, address: EncodedIp) -> bool {
+        let unmap_ipv4 = |bytes: &[u8]| match bytes {
+            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ipv4 @ ..] if ipv4.len() == 4 => {
+                ipv4.to_vec()
             }
             other => other.to_vec(),
         };
-        let wanted = match &address {
-            Address::V4(bytes) => bytes.to_vec(),
-            Address::V6(bytes) => short(bytes),
+        let address_bytes = match &address {
+            EncodedIp::V4(bytes) => bytes.to_vec(),
+            EncodedIp::V6(bytes) => unmap_ipv4(bytes),
         };
-        let own = short(self.bytes());
-        let mask = &self.mask[self.mask.len() - own.len()..];
-        let same = |((a, b), m): ((&u8, &u8), &u8)| a & m == b & m;
-        own.len() == wanted.len() && own.iter().zip(&wanted).zip(mask).all(same)
+        let network_bytes = unmap_ipv4(self.bytes());
+
+        let mask = &self.mask[self.mask.len() - network_bytes.len()..];
+        let is_equal_under_mask = |((a, b), mask): ((&u8, &u8), &u8)| a & mask == b & mask;
+        network_bytes.len() == address_bytes.len()
+            && network_bytes.iter().zip(&address_bytes).zip(mask).all(is_equal_under_mask)
     }
 }
 
-impl Domains {
-    fn sorted(mut domains: Vec<String>) -> Domains {
+impl DomainSet {
+    fn new(mut domains: Vec<String>) -> DomainSet {
         if domains.iter().any(String::is_empty) {
-            return Domains { all: true, ..Domains::default() };
+            return DomainSet { matches_all: true, ..DomainSet::default() };
         }
-        domains.sort_by(|a, b| compare(a, b));
-        domains.dedup_by(|later, kept| has_suffix(later, kept));
-        let parents = domains.iter().filter_map(|domain| parent(domain)).collect();
-        Domains { all: false, sorted: domains, parents }
+
+        domains.sort_by(|a, b| compare_domains(a, b));
+        domains.dedup_by(|next, previous| is_within_domain(next, previous));
+        let parents = domains.iter().filter_map(|domain| parent_domain(domain)).collect();
+        DomainSet { matches_all: false, sorted: domains, parents }
     }
 
     fn is_empty(&self) -> bool {
-        !self.all && self.sorted.is_empty()
+        !self.matches_all && self.sorted.is_empty()
     }
 
-    fn have(&self, name: &str) -> bool {
-        self.all
-            || match self.sorted.binary_search_by(|domain| compare(domain, name)) {
-                Ok(_) => true,
-                Err(at) => {
-                    self.sorted.get(at.saturating_sub(1)).is_some_and(|one| has_suffix(name, one))
-                }
-            }
+    fn contains(&self, name: &str) -> bool {
+        if self.matches_all {
+            return true;
+        }
+        match self.sorted.binary_search_by(|domain| compare_domains(domain, name)) {
+            Ok(_) => true,
+            Err(index) => self
+                .sorted
+                .get(index.saturating_sub(1))
+                .is_some_and(|domain| is_within_domain(name, domain)),
+        }
     }
 
-    /// Returns whether a name is excluded. A wildcard is excluded if any name that it covers is.
+    /// Returns whether the set contains `name` or, for a wildcard, any name that it covers.
     fn overlaps(&self, name: &str) -> bool {
-        let is_parent = |parent: &String| self.parents.contains(parent);
-        self.have(name) || (name.starts_with('*') && parent(name).as_ref().is_some_and(is_parent))
+        let covers_entry = name.starts_with('*')
+            && parent_domain(name).is_some_and(|parent| self.parents.contains(&parent));
+        self.contains(name) || covers_entry
     }
 }
 
-/// Returns a name without its first label, but with the dot after it.
-fn parent(name: &str) -> Option<String> {
+/// Strips the first label but keeps the dot, so `a.example.com` becomes `.example.com`.
+fn parent_domain(name: &str) -> Option<String> {
     name.find('.').map(|dot| name[dot..].to_ascii_lowercase())
 }
 
-/// Compares names from their end, ignoring case. A dot sorts first, so that names within a domain
-/// directly follow the domain.
-fn compare(a: &str, b: &str) -> Ordering {
-    let key = |byte: u8| if byte == b'.' { 0 } else { byte.to_ascii_lowercase() };
-    a.bytes().rev().map(key).cmp(b.bytes().rev().map(key))
+/// Compares names from right to left, ignoring case. A dot sorts first, so that subdomains directly
+/// follow their parent.
+fn compare_domains(a: &str, b: &str) -> Ordering {
+    let sort_key = |byte: u8| if byte == b'.' { 0 } else { byte.to_ascii_lowercase() };
+    a.bytes().rev().map(sort_key).cmp(b.bytes().rev().map(sort_key))
 }
 
-/// Returns whether a name is a domain or within it. If the domain begins with a dot, only names
-/// within it match.
-fn has_suffix(name: &str, domain: &str) -> bool {
-    let Some(start) = name.len().checked_sub(domain.len()) else { return false };
-    let (before, end) = name.as_bytes().split_at(start);
-    end.eq_ignore_ascii_case(domain.as_bytes())
-        && (domain.starts_with('.') || before.last().is_none_or(|byte| *byte == b'.'))
+/// Returns whether `name` is `domain` or one of its subdomains. If `domain` begins with a dot, only
+/// subdomains match.
+fn is_within_domain(name: &str, domain: &str) -> bool {
+    let Some(suffix_start) = name.len().checked_sub(domain.len()) else { return false };
+    let (prefix, suffix) = name.as_bytes().split_at(suffix_start);
+    suffix.eq_ignore_ascii_case(domain.as_bytes())
+        && (domain.starts_with('.') || prefix.last().is_none_or(|byte| *byte == b'.'))
 }
 
-impl Mailbox {
-    /// Parses an email address. Refuses quoted ones, which Go supports, because they are not needed
-    /// here.
-    fn read(text: &str) -> Option<Mailbox> {
+impl EmailAddress {
+    /// Parses an email address. Unlike Go, rejects quoted local parts, which are not needed here.
+    fn parse(text: &str) -> Option<EmailAddress> {
         let (local, domain) = text.split_once('@')?;
-        let allowed =
+        let is_allowed =
             |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~.".contains(&byte);
-        let is_local = local.bytes().all(allowed) && local.split('.').all(|part| !part.is_empty());
+        let is_valid_local_part =
+            local.bytes().all(is_allowed) && local.split('.').all(|part| !part.is_empty());
         let domain = domain.to_ascii_lowercase();
-        (is_local && is_domain(&domain, false)).then(|| Mailbox { local: local.to_owned(), domain })
+        (is_valid_local_part && is_domain(&domain, false))
+            .then(|| EmailAddress { local: local.to_owned(), domain })
     }
 }
 
@@ -311,15 +353,16 @@ impl Mailbox {
 /// any constraint.
 fn uri_domain(host: &str) -> Result<String, ConstraintError> {
     let host = host.to_ascii_lowercase();
-    let unfit = || Err(ConstraintError::UriHost(host.clone()));
+    let reject_host = || Err(ConstraintError::UriHost(host.clone()));
     let name = match host.split_once(':') {
-        Some(_) if host.ends_with(']') => return unfit(),
-        Some((_, port)) if port.contains(':') => return unfit(),
+        Some(_) if host.ends_with(']') => return reject_host(),
+        Some((_, port)) if port.contains(':') => return reject_host(),
         Some((name, _)) => name,
         None => &host,
     };
+
     if host.is_empty() || name.contains(['[', ']']) || name.parse::<IpAddr>().is_ok() {
-        return unfit();
+        return reject_host();
     }
     Ok(name.to_owned())
 }
@@ -328,32 +371,37 @@ fn uri_domain(host: &str) -> Result<String, ConstraintError> {
 mod tests {
     use super::*;
 
-    fn domains(all: &[&str]) -> Domains {
-        Domains::sorted(all.iter().map(|name| (*name).to_owned()).collect())
+    fn domain_set(names: &[&str]) -> DomainSet {
+        DomainSet::new(names.iter().map(|name| (*name).to_owned()).collect())
     }
 
     #[test]
-    fn a_domain_holds_what_lies_below_it() {
-        let some = domains(&["a-a.com", "a.com", "b.a.com", ".c.com"]);
-        assert_eq!(some.sorted.len(), 3, "{some:?}");
-        for inside in ["a.com", "x.A.com", "b.a.com", "a-a.com", "x.c.com"] {
-            assert!(some.have(inside), "{inside}");
+    fn domain_constraint_matches_domain_and_subdomains() {
+        let constraints = domain_set(&["a-a.com", "a.com", "b.a.com", ".c.com"]);
+        assert_eq!(constraints.sorted.len(), 3, "{constraints:?}");
+        for name in ["a.com", "x.A.com", "b.a.com", "a-a.com", "x.c.com"] {
+            assert!(constraints.contains(name), "{name}");
         }
-        for outside in ["c.com", "ba.com", "com", "x-a.com", ""] {
-            assert!(!some.have(outside), "{outside}");
+        for name in ["c.com", "ba.com", "com", "x-a.com", ""] {
+            assert!(!constraints.contains(name), "{name}");
         }
-        assert!(domains(&[""]).have("any"));
-        assert!(domains(&["a.b.com"]).overlaps("*.b.com"));
-        assert!(!domains(&["a.b.com"]).have("*.b.com"));
+
+        assert!(domain_set(&[""]).contains("any"));
+        assert!(domain_set(&["a.b.com"]).overlaps("*.b.com"));
+        assert!(!domain_set(&["a.b.com"]).contains("*.b.com"));
     }
 
     #[test]
-    fn networks_hold_their_addresses() {
-        let read = |bytes: &[u8]| Network::read(bytes);
-        assert!(read(&[10, 0, 0, 0, 255, 0, 255, 0]).is_none());
-        assert!(read(&[10, 0, 0, 0, 255, 0x90, 0, 0]).is_none());
-        assert!(read(&[10, 0, 0, 0, 255, 0, 0]).is_none());
-        let ten = read(&[10, 0, 0, 0, 255, 0x80, 0, 0]).unwrap();
-        assert!(ten.has(Address::V4([10, 127, 0, 1])) && !ten.has(Address::V4([10, 128, 0, 1])));
+    fn network_constraint_rejects_invalid_mask() {
+        assert!(Network::parse(&[10, 0, 0, 0, 255, 0, 255, 0]).is_none());
+        assert!(Network::parse(&[10, 0, 0, 0, 255, 0x90, 0, 0]).is_none());
+        assert!(Network::parse(&[10, 0, 0, 0, 255, 0, 0]).is_none());
+    }
+
+    #[test]
+    fn network_constraint_matches_addresses_under_mask() {
+        let network = Network::parse(&[10, 0, 0, 0, 255, 0x80, 0, 0]).unwrap();
+        assert!(network.contains(EncodedIp::V4([10, 127, 0, 1])));
+        assert!(!network.contains(EncodedIp::V4([10, 128, 0, 1])));
     }
 }

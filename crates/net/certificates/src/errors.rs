@@ -1,14 +1,15 @@
-//! Reasons why a certificate, a signature or a file cannot be used. Most texts are Go's.
+//! Errors for unusable certificates, signatures and files. Most messages match Go's.
 
 use std::io;
 
-/// Advice for a key that aws-lc refuses.
-pub(crate) const NEW_KEY: &str =
+/// Advice appended to errors about keys that aws-lc does not support.
+pub(crate) const NEW_KEY_ADVICE: &str =
     "generate a new key with `openssl genrsa -out new.key 2048`, and a certificate for it";
 
 /// A certificate that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
+// RENAME ParseError=CertificateParseError
 pub enum ParseError {
     #[error("malformed {0}: {1}")]
     Der(&'static str, der::Error),
@@ -32,13 +33,14 @@ pub enum ParseError {
 
 /// A public key that cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
+// RENAME KeyError=PublicKeyError
 pub enum KeyError {
     #[error("malformed {0}")]
     Malformed(&'static str),
     #[error("{0}")]
     Rsa(&'static str),
-    #[error("unsupported curve P-224; {NEW_KEY}")]
+    #[error("unsupported curve P-224; {NEW_KEY_ADVICE}")]
     P224,
     #[error("unsupported elliptic curve")]
     UnknownCurve,
@@ -46,11 +48,11 @@ pub enum KeyError {
     NotOnCurve,
 }
 
-/// A signature that does not prove who has issued a certificate.
+/// Why a signature could not be verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SignatureError {
     #[error("parent certificate cannot sign this kind of certificate")]
-    NoCa,
+    IssuerNotCa,
     #[error("cannot verify signature: insecure algorithm {0}")]
     InsecureAlgorithm(&'static str),
     #[error("cannot verify signature: algorithm unimplemented")]
@@ -59,11 +61,11 @@ pub(crate) enum SignatureError {
     InsecureKey(u64),
     #[error(
         "an RSA key of {0} bits, fewer than 2048, is accepted only with SHA256-RSA and \
-         SHA512-RSA; {NEW_KEY}"
+         SHA512-RSA; {NEW_KEY_ADVICE}"
     )]
     ShortKey(u64),
     #[error("signature algorithm does not belong to the signer's key")]
-    OtherAlgorithm,
+    AlgorithmMismatch,
     #[error("signature does not match")]
     Mismatch,
 }
@@ -81,9 +83,10 @@ pub(crate) enum ConstraintError {
     UriHost(String),
 }
 
-/// A file with certificates or a key that cannot be used. The caller adds the path to the text.
+/// A certificate or key file that cannot be used. The caller adds the path to the message.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
+// RENAME FileError=PemFileError
 pub enum FileError {
     #[error(transparent)]
     Read(#[from] io::Error),
@@ -99,12 +102,15 @@ pub enum FileError {
     Passphrase,
     #[error("the private key is not in the format PKCS #1, PKCS #8 or SEC 1")]
     KeyFormat,
-    #[error("the RSA key has {0} bits, fewer than 2048; {NEW_KEY}")]
+    #[error("the RSA key has {0} bits, fewer than 2048; {NEW_KEY_ADVICE}")]
     ShortRsaKey(u64),
-    #[error("the RSA key is damaged, too long, or has more than two primes; {NEW_KEY}")]
+    #[error("the RSA key is damaged, too long, or has more than two primes; {NEW_KEY_ADVICE}")]
+    // RENAME RefusedRsaKey=UnsupportedRsaKey
     RefusedRsaKey,
     #[error(transparent)]
+    // RENAME RefusedKey=UnsupportedKey
     RefusedKey(rustls::Error),
     #[error("the private key does not belong to the certificate")]
+    // RENAME OtherKey=KeyMismatch
     OtherKey,
 }

@@ -1,99 +1,104 @@
-//! Error texts for failed handshakes, in the words that operators search their logs for.
+//! Error messages for failed handshakes. They match upstream's, which operators search logs for.
 //!
-//! rustls has error kinds with the right alerts, but they cannot contain a text. So the text is
-//! stored in a thread-local variable, from which [`reason`] takes it. That works because the
-//! verifier and the task that awaits the handshake run in the same poll.
+//! The rustls errors that map to the right alerts cannot carry a message, so the message is stored
+//! in a thread-local variable from which [`reason`] retrieves it. This works because the verifier
+//! and the task that awaits the handshake run in the same poll.
 
 use std::cell::RefCell;
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-use crate::refusal::{Fault, Refusal};
+use crate::chain_error::{Fault, Refusal};
 
 thread_local! {
-    /// Reason why the last certificate on this thread was refused.
-    static LAST_REFUSAL: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// The reason for the most recent certificate rejection on this thread.
+    static LAST_REJECTION_REASON: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Returns the error for a refused client, with the alert that Go's server sends.
-pub(crate) fn refuse_client(refusal: &Refusal) -> Error {
-    let alert = match refusal.fault() {
+/// Returns the error for a rejected client, with the alert that Go's server sends.
+pub(crate) fn reject_client(error: &Refusal) -> Error {
+    let alert = match error.fault() {
         Fault::UnknownAuthority => CertificateError::UnknownIssuer,
         Fault::Expired => CertificateError::Expired,
         _ => CertificateError::NotValidForName,
     };
-    store_reason(text(refusal), alert)
+    store_reason(format_chain_error(error), alert)
 }
 
-/// Returns the error for a refused server. Go's client sends one alert for all reasons.
-pub(crate) fn refuse_server(refusal: &Refusal) -> Error {
-    refuse(text(refusal))
+/// Returns the error for a rejected server. Go's client sends the same alert for every reason.
+pub(crate) fn reject_server(error: &Refusal) -> Error {
+    refuse(format_chain_error(error))
 }
 
 /// Returns an error with the alert `bad certificate`, for valid certificates that are not allowed.
-/// [`reason`] returns `why`.
-pub fn refuse(why: String) -> Error {
-    store_reason(why, CertificateError::NotValidForName)
+/// [`reason`] will report `message` for this error.
+// RENAME refuse=reject_certificate
+pub fn refuse(message: String) -> Error {
+    store_reason(message, CertificateError::NotValidForName)
 }
 
 /// Returns the error for a handshake whose signature does not match the key of the certificate.
-pub(crate) fn refuse_signature(why: &str) -> Error {
-    let text = format!("tls: the handshake's signature does not match the certificate: {why}");
-    store_reason(text, CertificateError::BadSignature)
+pub(crate) fn reject_signature(cause: &str) -> Error {
+    let message = format!("tls: the handshake's signature does not match the certificate: {cause}");
+    store_reason(message, CertificateError::BadSignature)
 }
 
-fn text(refusal: &Refusal) -> String {
-    match refusal.fault() {
-        Fault::Malformed => format!("tls: failed to parse certificate: {refusal}"),
-        _ => format!("tls: failed to verify certificate: {refusal}"),
+fn format_chain_error(error: &Refusal) -> String {
+    match error.fault() {
+        Fault::Malformed => format!("tls: failed to parse certificate: {error}"),
+        _ => format!("tls: failed to verify certificate: {error}"),
     }
 }
 
-fn store_reason(why: String, alert: CertificateError) -> Error {
-    LAST_REFUSAL.set(Some(why));
+fn store_reason(message: String, alert: CertificateError) -> Error {
+    LAST_REJECTION_REASON.set(Some(message));
     Error::InvalidCertificate(alert)
 }
 
-/// Returns the text for a handshake error, which is Go's if Go has one. Must be called directly
-/// after the handshake was awaited.
+/// Returns the message for a handshake error, using Go's wording where it exists. Must be called
+/// immediately after awaiting the handshake, with no other `await` in between.
+// RENAME reason=describe_handshake_error
 pub fn reason(error: &io::Error) -> String {
-    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
+    let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
             _ => error.to_string(),
         };
     };
-    match tls {
+
+    match tls_error {
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
-        Error::InvalidCertificate(why) => {
-            let kept = LAST_REFUSAL.take();
-            kept.unwrap_or_else(|| format!("tls: failed to verify certificate: {why}"))
+        Error::InvalidCertificate(cause) => {
+            let stored_reason = LAST_REJECTION_REASON.take();
+            stored_reason.unwrap_or_else(|| format!("tls: failed to verify certificate: {cause}"))
         }
-        Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
+        Error::AlertReceived(alert) => format!("remote error: tls: {}", describe_alert(*alert)),
         Error::InvalidMessage(_) => {
             "tls: first record does not look like a TLS handshake".to_owned()
         }
-        Error::PeerIncompatible(why) => {
-            format!("tls: client offered only unsupported versions or ciphers: {why:?}")
+        Error::PeerIncompatible(cause) => {
+            format!("tls: client offered only unsupported versions or ciphers: {cause:?}")
         }
         other => other.to_string(),
     }
 }
 
-/// Returns an error with the text of [`reason`].
+/// Replaces the message of `error` with the result of [`reason`], keeping its kind.
+// RENAME with_reason=with_handshake_reason
 pub fn with_reason(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), reason(&error))
 }
 
-/// Returns whether the other side was refused because of its certificate, or because it had none.
-/// Other errors, such as a disconnect or a refusal by the other side, do not count.
+/// Returns whether the peer was rejected because its certificate was invalid or missing. Other
+/// errors, such as a disconnect or a rejection by the peer, do not count.
+// RENAME is_refusal=is_certificate_rejection
 pub fn is_refusal(error: &io::Error) -> bool {
-    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    matches!(tls, Some(Error::NoCertificatesPresented | Error::InvalidCertificate(_)))
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+    matches!(tls_error, Some(Error::NoCertificatesPresented | Error::InvalidCertificate(_)))
 }
 
-fn alert_text(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::BadCertificate => "bad certificate".to_owned(),
         AlertDescription::UnknownCA => "unknown certificate authority".to_owned(),
@@ -116,18 +121,22 @@ fn alert_text(alert: AlertDescription) -> String {
 mod tests {
     use super::*;
 
-    /// Tools search for these texts.
+    /// External tools search for these messages.
     #[test]
-    fn alerts_are_told_in_gos_words() {
-        let told = |error: Error| reason(&io::Error::new(io::ErrorKind::InvalidData, error));
-        let alert = |alert| told(Error::AlertReceived(alert));
-        assert_eq!(alert(AlertDescription::BadCertificate), "remote error: tls: bad certificate");
-        let unknown = "remote error: tls: unknown certificate authority";
-        assert_eq!(alert(AlertDescription::UnknownCA), unknown);
-        let refusal = Refusal::new(Fault::Expired, "certificate has expired");
-        let refused = "tls: failed to verify certificate: x509: certificate has expired";
-        assert_eq!(told(refuse_client(&refusal)), refused);
-        assert_eq!(told(refuse("no".to_owned())), "no");
+    fn handshake_error_messages_match_go() {
+        let describe = |error: Error| reason(&io::Error::new(io::ErrorKind::InvalidData, error));
+        let describe_received_alert = |alert| describe(Error::AlertReceived(alert));
+        assert_eq!(
+            describe_received_alert(AlertDescription::BadCertificate),
+            "remote error: tls: bad certificate"
+        );
+        let expected = "remote error: tls: unknown certificate authority";
+        assert_eq!(describe_received_alert(AlertDescription::UnknownCA), expected);
+
+        let error = Refusal::new(Fault::Expired, "certificate has expired");
+        let expected = "tls: failed to verify certificate: x509: certificate has expired";
+        assert_eq!(describe(reject_client(&error)), expected);
+        assert_eq!(describe(refuse("no".to_owned())), "no");
         assert_eq!(reason(&io::ErrorKind::UnexpectedEof.into()), "EOF");
     }
 }

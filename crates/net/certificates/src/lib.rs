@@ -1,32 +1,33 @@
 //! Verification of certificates and chains, compatible with Go's `crypto/tls` and `crypto/x509`.
 //!
-//! Operators replace etcd's programs, which are written in Go, one by one. A certificate that works
-//! with one program must work with the other. So all programs use this verifier: members on both
-//! sides of a connection, `etcdctl`, `etcd grpc-proxy` and discovery.
+//! Operators replace the upstream binaries, which are written in Go, one at a time, so a
+//! certificate that works with one implementation must work with the other. This verifier is
+//! therefore used everywhere: by members on both sides of a connection, `etcdctl`,
+//! `etcd grpc-proxy` and discovery. The crate knows nothing about sockets or etcd's configuration.
 //!
-//! - [`CaPool::verify`] verifies a chain. [`ClientVerifier`] and [`ServerVerifier`] do so for
-//!   rustls.
-//! - [`reason`] returns the reason why a handshake failed.
-//! - [`certified_key`] combines a program's own certificate and key.
+//! - [`CaPool::verify`] verifies a chain, and is the place to start reading. [`ClientVerifier`] and
+//!   [`ServerVerifier`] adapt it to rustls.
+//! - [`reason`] explains why a handshake failed.
+//! - [`certified_key`] pairs the local certificate with its private key.
 //!
-//! A chain that Go refuses is never accepted. Go accepts a few rare things that this crate refuses:
-//! old keys (docs/design/certificates.md), surplus fields in a structure, quoted names in email
-//! addresses below name constraints, and escapes in the hosts of URIs.
-//! `mainstay-interop` compares both verifiers on random chains.
+//! A chain that Go rejects is never accepted. This crate also rejects a few rare inputs that Go
+//! accepts: legacy keys (docs/design/certificates.md), extra fields in an ASN.1 structure, quoted
+//! email addresses that are subject to name constraints, and percent-encoded URI hosts.
+//! `mainstay-interop` compares the two verifiers on random chains.
 
+mod alt_names;
 mod asn1;
 mod ca_pool;
 mod certificate;
 mod certified_key;
+mod chain_error;
 mod constraints;
+mod distinguished_name;
 mod errors;
 mod extensions;
 mod handshake_error;
-mod name;
-mod names;
 mod pem;
 mod policies;
-mod refusal;
 mod revocation;
 mod signature;
 mod system;
@@ -40,10 +41,10 @@ mod weakness;
 pub use ca_pool::CaPool;
 pub use certificate::Certificate;
 pub use certified_key::certified_key;
+pub use chain_error::{Fault, Refusal};
 pub use errors::{FileError, KeyError, ParseError};
 pub use extensions::Purpose;
 pub use handshake_error::{is_refusal, reason, refuse, with_reason};
 pub use pem::{first_key_block, read_certificates, read_private_key};
-pub use refusal::{Fault, Refusal};
 pub use revocation::RevokedSerials;
 pub use verifiers::{AcceptAnyServer, ClientVerifier, ServerVerifier};

@@ -1,41 +1,43 @@
 //! Certificate policies (RFC 5280, 6.1, with RFC 9618).
 //!
-//! Programs here ask for no policy, so all are good. A chain is refused only where one of its own
-//! CAs demands an explicit policy and the rest of the chain has none in common with it.
+//! etcd does not require any particular policy. A chain is rejected only if one of its own CAs
+//! requires an explicit policy and shares none with the rest of the chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use der::asn1::AnyRef;
 use der::{Tag, Tagged as _};
 
-use crate::asn1::{PolicyConstraints, PolicyInformation, PolicyMapping, first, is_oid};
+use crate::asn1::{
+    PolicyConstraints, PolicyInformation, PolicyMapping, decode_first, is_valid_oid,
+};
 use crate::certificate::Certificate;
 
-/// 2.5.29.32.0
-const ANY: &[u8] = &[0x55, 0x1d, 32, 0];
+/// OID of `anyPolicy` (2.5.29.32.0).
+const ANY_POLICY: &[u8] = &[0x55, 0x1d, 32, 0];
 
 type Policy = Vec<u8>;
 
 /// Content of the four policy extensions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Policies {
+pub(crate) struct PolicyExtensions {
     policies: Vec<Policy>,
-    /// Pairs of equivalent policies: one of the issuer and one of the subject.
+    /// Pairs of equivalent policies, as (issuer policy, subject policy).
     mappings: Vec<(Policy, Policy)>,
     /// Number of further certificates after which an explicit policy is required.
     require_explicit: Option<i64>,
-    /// Number of further certificates after which mappings are ignored. `inhibit_any` is the number
-    /// for the policy that stands for any.
+    /// Number of further certificates after which policy mapping is no longer allowed.
     inhibit_mapping: Option<i64>,
+    /// Number of further certificates after which `anyPolicy` no longer matches other policies.
     inhibit_any: Option<i64>,
 }
 
-impl Policies {
-    pub(crate) fn take_policies(&mut self, value: &[u8]) -> Option<()> {
-        let mut seen = BTreeSet::new();
-        for information in first::<Vec<PolicyInformation<'_>>>(value)? {
-            let policy = policy(information.policy)?;
-            if !is_oid(&policy) || !seen.insert(policy.clone()) {
+impl PolicyExtensions {
+    pub(crate) fn parse_policies(&mut self, value: &[u8]) -> Option<()> {
+        let mut seen_policies = BTreeSet::new();
+        for information in decode_first::<Vec<PolicyInformation<'_>>>(value)? {
+            let policy = parse_policy_oid(information.policy)?;
+            if !is_valid_oid(&policy) || !seen_policies.insert(policy.clone()) {
                 return None;
             }
             self.policies.push(policy);
@@ -43,27 +45,29 @@ impl Policies {
         Some(())
     }
 
-    pub(crate) fn take_mappings(&mut self, value: &[u8]) -> Option<()> {
-        for PolicyMapping { of_issuer, of_subject } in first::<Vec<_>>(value)? {
-            self.mappings.push((policy(of_issuer)?, policy(of_subject)?));
+    pub(crate) fn parse_mappings(&mut self, value: &[u8]) -> Option<()> {
+        for PolicyMapping { issuer_policy, subject_policy } in decode_first::<Vec<_>>(value)? {
+            self.mappings
+                .push((parse_policy_oid(issuer_policy)?, parse_policy_oid(subject_policy)?));
         }
         Some(())
     }
 
-    pub(crate) fn take_constraints(&mut self, value: &[u8]) -> Option<()> {
-        let PolicyConstraints { require_explicit, inhibit_mapping } = first(value)?;
-        (self.require_explicit, self.inhibit_mapping) = (require_explicit, inhibit_mapping);
+    pub(crate) fn parse_constraints(&mut self, value: &[u8]) -> Option<()> {
+        let PolicyConstraints { require_explicit, inhibit_mapping } = decode_first(value)?;
+        self.require_explicit = require_explicit;
+        self.inhibit_mapping = inhibit_mapping;
         Some(())
     }
 
-    pub(crate) fn take_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
-        self.inhibit_any = Some(first(value)?);
+    pub(crate) fn parse_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
+        self.inhibit_any = Some(decode_first(value)?);
         Some(())
     }
 }
 
 /// Returns the identifier of a policy, whose components may have any size, such as a UUID.
-fn policy(id: AnyRef<'_>) -> Option<Policy> {
+fn parse_policy_oid(id: AnyRef<'_>) -> Option<Policy> {
     (id.tag() == Tag::ObjectIdentifier).then(|| id.value().to_vec())
 }
 
@@ -71,100 +75,131 @@ fn policy(id: AnyRef<'_>) -> Option<Policy> {
 ///
 /// Go builds a graph instead. The paths between policies do not matter here, because any policy is
 /// acceptable in the end.
-type Level = BTreeMap<Policy, BTreeSet<Policy>>;
+type PolicyLevel = BTreeMap<Policy, BTreeSet<Policy>>;
 
 /// Returns whether a chain, from the leaf to the trusted CA, satisfies its own policy
 /// constraints.
-pub(crate) fn are_satisfied(chain: &[&Certificate]) -> bool {
-    let Some((_, signed)) = chain.split_last().filter(|(_, signed)| !signed.is_empty()) else {
+pub(crate) fn satisfies_policy_constraints(chain: &[&Certificate]) -> bool {
+    // The policy extensions of the trusted CA do not count.
+    let Some((_, path)) = chain.split_last().filter(|(_, path)| !path.is_empty()) else {
         return true;
     };
-    let certificates = i64::try_from(signed.len()).unwrap_or(i64::MAX - 1);
-    let mut allowances =
-        Allowances { explicit: certificates + 1, mapping: certificates + 1, any: certificates + 1 };
-    let mut level = Some(Level::from([(ANY.to_vec(), BTreeSet::from([ANY.to_vec()]))]));
-    for (position, certificate) in signed.iter().enumerate().rev() {
-        let own = &certificate.extensions.policies;
+
+    let path_len = i64::try_from(path.len()).unwrap_or(i64::MAX - 1);
+    let mut counters = PolicyCounters {
+        explicit_policy: path_len + 1,
+        policy_mapping: path_len + 1,
+        any_policy: path_len + 1,
+    };
+    let mut level =
+        Some(PolicyLevel::from([(ANY_POLICY.to_vec(), BTreeSet::from([ANY_POLICY.to_vec()]))]));
+    for (position, certificate) in path.iter().enumerate().rev() {
+        let policy_extensions = &certificate.extensions.policies;
         let is_leaf = position == 0;
         let is_self_issued = certificate.issuer == certificate.subject;
-        let takes_any = allowances.any > 0 || (!is_leaf && is_self_issued);
-        level =
-            level.filter(|_| !own.policies.is_empty()).map(|above| next(&above, own, takes_any));
-        if allowances.explicit == 0 && level.is_none() {
+        let allows_any_policy = counters.any_policy > 0 || (!is_leaf && is_self_issued);
+
+        level = level.filter(|_| !policy_extensions.policies.is_empty()).map(|parent_level| {
+            next_policy_level(&parent_level, policy_extensions, allows_any_policy)
+        });
+        if counters.explicit_policy == 0 && level.is_none() {
             return false;
         }
         if is_leaf {
             break;
         }
+
         if let Some(level) = &mut level
-            && !map(level, own, allowances.mapping > 0)
+            && !apply_policy_mappings(level, policy_extensions, counters.policy_mapping > 0)
         {
             return false;
         }
-        allowances.pass(own, is_self_issued);
+        counters.advance(policy_extensions, is_self_issued);
     }
-    let leaf = signed[0].extensions.policies.require_explicit;
-    let demands = allowances.explicit <= 1 || leaf == Some(0);
-    !demands || level.is_some_and(|level| !level.is_empty())
+
+    let leaf_requirement = path[0].extensions.policies.require_explicit;
+    let requires_explicit_policy = counters.explicit_policy <= 1 || leaf_requirement == Some(0);
+    !requires_explicit_policy || level.is_some_and(|level| !level.is_empty())
 }
 
-/// Number of further certificates for which each exception is still allowed.
-struct Allowances {
-    explicit: i64,
-    mapping: i64,
-    any: i64,
+/// The countdowns of RFC 5280, 6.1.2. Each is the number of further certificates that may omit an
+/// explicit policy, map policies, or use `anyPolicy`, respectively.
+struct PolicyCounters {
+    explicit_policy: i64,
+    policy_mapping: i64,
+    any_policy: i64,
 }
 
-impl Allowances {
-    fn pass(&mut self, own: &Policies, is_self_issued: bool) {
-        let each = [
-            (&mut self.explicit, own.require_explicit),
-            (&mut self.mapping, own.inhibit_mapping),
-            (&mut self.any, own.inhibit_any),
+impl PolicyCounters {
+    /// Counts one CA certificate, and applies any tighter limits that it sets.
+    fn advance(&mut self, policy_extensions: &PolicyExtensions, is_self_issued: bool) {
+        let counters_and_limits = [
+            (&mut self.explicit_policy, policy_extensions.require_explicit),
+            (&mut self.policy_mapping, policy_extensions.inhibit_mapping),
+            (&mut self.any_policy, policy_extensions.inhibit_any),
         ];
-        for (left, wanted) in each {
-            if !is_self_issued && *left > 0 {
-                *left -= 1;
+        for (counter, limit) in counters_and_limits {
+            if !is_self_issued && *counter > 0 {
+                *counter -= 1;
             }
             // Go ignores negative numbers.
-            if let Some(wanted) = wanted.filter(|wanted| *wanted >= 0) {
-                *left = wanted.min(*left);
+            if let Some(limit) = limit.filter(|limit| *limit >= 0) {
+                *counter = limit.min(*counter);
             }
         }
     }
 }
 
 /// Returns the policies of a certificate that the level above allows.
-fn next(above: &Level, own: &Policies, takes_any: bool) -> Level {
-    let known: BTreeSet<&Policy> = above.values().flatten().collect();
-    let mut level = Level::new();
-    let mut add = |policy: &Policy| {
+fn next_policy_level(
+    parent_level: &PolicyLevel,
+    policy_extensions: &PolicyExtensions,
+    allows_any_policy: bool,
+) -> PolicyLevel {
+    let expected_policies: BTreeSet<&Policy> = parent_level.values().flatten().collect();
+    let mut level = PolicyLevel::new();
+    let mut add_policy = |policy: &Policy| {
         level.insert(policy.clone(), BTreeSet::from([policy.clone()]));
     };
-    let named = own.policies.iter().filter(|policy| *policy != ANY);
-    named.filter(|policy| known.contains(policy) || above.contains_key(ANY)).for_each(&mut add);
-    if takes_any && own.policies.iter().any(|policy| policy == ANY) {
-        known.into_iter().for_each(add);
+    for policy in &policy_extensions.policies {
+        let is_expected =
+            expected_policies.contains(policy) || parent_level.contains_key(ANY_POLICY);
+        if policy != ANY_POLICY && is_expected {
+            add_policy(policy);
+        }
+    }
+    if allows_any_policy && policy_extensions.policies.iter().any(|policy| policy == ANY_POLICY) {
+        for policy in expected_policies {
+            add_policy(policy);
+        }
     }
     level
 }
 
-/// Applies a CA's mappings to the policies below it. Returns `false` if a mapping contains
-/// the policy that stands for any.
-fn map(level: &mut Level, own: &Policies, is_allowed: bool) -> bool {
-    if !is_allowed {
-        own.mappings.iter().for_each(|(issuer, _)| drop(level.remove(issuer)));
+/// Applies a CA's mappings to the policies below it, or removes the mapped policies if mapping is
+/// not allowed. Returns `false` if an applied mapping contains `anyPolicy`.
+fn apply_policy_mappings(
+    level: &mut PolicyLevel,
+    policy_extensions: &PolicyExtensions,
+    is_mapping_allowed: bool,
+) -> bool {
+    if !is_mapping_allowed {
+        for (issuer, _) in &policy_extensions.mappings {
+            level.remove(issuer);
+        }
         return true;
     }
-    let mut mapped = Level::new();
-    for (issuer, subject) in &own.mappings {
-        if issuer == ANY || subject == ANY {
+
+    let mut mapped_policies = PolicyLevel::new();
+    for (issuer, subject) in &policy_extensions.mappings {
+        if issuer == ANY_POLICY || subject == ANY_POLICY {
             return false;
         }
-        mapped.entry(issuer.clone()).or_default().insert(subject.clone());
+        mapped_policies.entry(issuer.clone()).or_default().insert(subject.clone());
     }
-    let has_any = level.contains_key(ANY);
-    mapped.retain(|issuer, _| has_any || level.contains_key(issuer));
-    level.append(&mut mapped);
+
+    let has_any_policy = level.contains_key(ANY_POLICY);
+    mapped_policies.retain(|issuer, _| has_any_policy || level.contains_key(issuer));
+    level.append(&mut mapped_policies);
     true
 }

@@ -2,28 +2,29 @@
 
 use der::Decode as _;
 
-use crate::asn1::{Signed, TbsRevocationList};
+use crate::asn1::{SignedEnvelope, TbsRevocationList};
 
 /// The content of a revocation list. As in etcd, its signature is not verified.
 #[derive(Clone, Debug)]
 pub struct RevokedSerials {
     /// Serial numbers, big-endian.
     pub serials: Vec<Vec<u8>>,
-    /// When the list was made and when the next one is due, in seconds since 1970.
+    /// When the list was issued and when the next one is due, in Unix seconds.
     pub validity: Option<(i64, i64)>,
 }
 
 impl RevokedSerials {
-    /// Parses a list in DER.
+    /// Parses a DER-encoded revocation list.
     ///
     /// # Errors
-    /// The bytes are not exactly one list.
+    /// Fails if the list is malformed or followed by trailing data.
+    // RENAME read=from_der
     pub fn read(der: &[u8]) -> Result<RevokedSerials, der::Error> {
-        let list: TbsRevocationList<'_> = Signed::from_der(der)?.content.decode_as()?;
-        let revoked = list.revoked.unwrap_or_default();
+        let list: TbsRevocationList<'_> = SignedEnvelope::from_der(der)?.content.decode_as()?;
+        let entries = list.revoked.unwrap_or_default();
         Ok(RevokedSerials {
-            serials: revoked.iter().map(|one| one.serial.as_bytes().to_vec()).collect(),
-            validity: list.next_update.map(|next| (list.this_update.0, next.0)),
+            serials: entries.iter().map(|entry| entry.serial.as_bytes().to_vec()).collect(),
+            validity: list.next_update.map(|next_update| (list.this_update.0, next_update.0)),
         })
     }
 }

@@ -3,11 +3,11 @@
 use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, VerificationAlgorithm};
 use der::asn1::{AnyRef, UintRef};
 
-use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, first};
+use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, decode_first};
 use crate::errors::{KeyError, SignatureError};
 
 /// Shortest RSA key with which aws-lc signs, and for which it verifies all schemes.
-const RSA_BITS_USUAL: u64 = 2048;
+const RSA_BITS_FULL_SUPPORT_MIN: u64 = 2048;
 /// Shortest RSA key that is accepted (Go, `crypto/rsa`).
 const RSA_BITS_MIN: u64 = 1024;
 /// Longest RSA key that is accepted (Go, `crypto/tls`). Signatures of longer keys take too long to
@@ -30,7 +30,7 @@ pub(crate) enum Curve {
     P521,
 }
 
-/// The key of a certificate.
+/// The public key of a certificate.
 #[derive(Clone, Debug)]
 pub(crate) enum PublicKey {
     /// Modulus and exponent as big-endian numbers without leading zeros.
@@ -42,7 +42,7 @@ pub(crate) enum PublicKey {
     /// An uncompressed point on the curve.
     Ecdsa(Curve, Vec<u8>),
     Ed25519(Vec<u8>),
-    /// A DSA key, which Go parses but does not use either.
+    /// A DSA key. As in Go, it is parsed but never used.
     Dsa,
     /// An unknown algorithm, which Go ignores.
     Unknown,
@@ -55,7 +55,7 @@ pub(crate) enum Scheme {
     RsaPss(Hash),
     Ecdsa(Hash),
     Ed25519,
-    /// A broken algorithm, which is refused.
+    /// A cryptographically broken algorithm, which is always rejected.
     Insecure(&'static str),
     Unknown,
 }
@@ -64,56 +64,57 @@ impl PublicKey {
     /// Parses a `SubjectPublicKeyInfo`.
     ///
     /// # Errors
-    /// A description of the first fault.
-    pub(crate) fn read(info: AnyRef<'_>) -> Result<PublicKey, KeyError> {
-        let malformed = KeyError::Malformed("public key");
-        let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed)?;
+    /// Fails if the key is malformed or uses an unsupported curve.
+    pub(crate) fn parse(info: AnyRef<'_>) -> Result<PublicKey, KeyError> {
+        let malformed_error = KeyError::Malformed("public key");
+        let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed_error)?;
         let parameters = algorithm.parameters;
-        let key = key.as_bytes().ok_or(malformed)?;
+        let key = key.as_bytes().ok_or(malformed_error)?;
+
         match algorithm.id.0 {
-            // 1.2.840.113549.1.1.1
+            // 1.2.840.113549.1.1.1: RSA
             [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => {
-                rsa(parameters, key).map_err(KeyError::Rsa)
+                parse_rsa_key(parameters, key).map_err(KeyError::Rsa)
             }
-            // 1.2.840.10045.2.1
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => ecdsa(parameters, key),
-            // 1.3.101.112
+            // 1.2.840.10045.2.1: ECDSA
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => parse_ecdsa_key(parameters, key),
+            // 1.3.101.112: Ed25519
             [0x2b, 0x65, 0x70] if key.len() == 32 && parameters.is_none() => {
                 Ok(PublicKey::Ed25519(key.to_vec()))
             }
             [0x2b, 0x65, 0x70] => Err(KeyError::Malformed("Ed25519 key")),
-            // 1.2.840.10040.4.1
+            // 1.2.840.10040.4.1: DSA
             [0x2a, 0x86, 0x48, 0xce, 0x38, 4, 1] => {
-                Ok(dsa(parameters, key).ok_or(KeyError::Malformed("DSA key"))?)
+                Ok(parse_dsa_key(parameters, key).ok_or(KeyError::Malformed("DSA key"))?)
             }
             _ => Ok(PublicKey::Unknown),
         }
     }
 
     /// Returns the number of bits if the key is an RSA key of less than 2048 bits.
-    pub(crate) fn short_bits(&self) -> Option<u64> {
+    pub(crate) fn weak_rsa_bits(&self) -> Option<u64> {
         match self {
-            PublicKey::Rsa { bits, .. } if *bits < RSA_BITS_USUAL => Some(*bits),
+            PublicKey::Rsa { bits, .. } if *bits < RSA_BITS_FULL_SUPPORT_MIN => Some(*bits),
             _ => None,
         }
     }
 
-    /// Returns whether such a key can sign a TLS handshake.
-    pub(crate) fn signs_handshakes(&self) -> bool {
+    /// Returns whether this type of key can sign a TLS handshake.
+    pub(crate) fn can_sign_handshakes(&self) -> bool {
         !matches!(self, PublicKey::Dsa | PublicKey::Unknown)
     }
 
-    /// Verifies a signature.
+    /// Verifies that `signature` was made over `message` with the matching private key.
     ///
     /// # Errors
-    /// The reason why the signature is refused.
+    /// Fails if the signature does not match, or if the scheme or key is insecure or unsupported.
     pub(crate) fn verify(
         &self,
         scheme: Scheme,
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), SignatureError> {
-        let verified = match (self, scheme) {
+        let is_valid = match (self, scheme) {
             (_, Scheme::Insecure(name)) => {
                 return Err(SignatureError::InsecureAlgorithm(name));
             }
@@ -130,7 +131,8 @@ impl PublicKey {
                 let parameters =
                     rsa_algorithm(*bits, scheme).ok_or(SignatureError::ShortKey(*bits))?;
                 let key = RsaPublicKeyComponents { n: modulus, e: exponent };
-                is_rsa_key(modulus, exponent) && key.verify(parameters, message, signature).is_ok()
+                is_valid_rsa_key(modulus, exponent)
+                    && key.verify(parameters, message, signature).is_ok()
             }
             (PublicKey::Ecdsa(curve, point), Scheme::Ecdsa(hash)) => {
                 ecdsa_algorithm(*curve, hash).verify_sig(point, message, signature).is_ok()
@@ -138,58 +140,69 @@ impl PublicKey {
             (PublicKey::Ed25519(key), Scheme::Ed25519) => {
                 signature::ED25519.verify_sig(key, message, signature).is_ok()
             }
-            _ => return Err(SignatureError::OtherAlgorithm),
+            _ => return Err(SignatureError::AlgorithmMismatch),
         };
-        if verified { Ok(()) } else { Err(SignatureError::Mismatch) }
+        if is_valid { Ok(()) } else { Err(SignatureError::Mismatch) }
     }
 }
 
-fn rsa(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Result<PublicKey, &'static str> {
+fn parse_rsa_key(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Result<PublicKey, &'static str> {
     if !parameters.is_some_and(AnyRef::is_null) {
         return Err("RSA key without NULL parameters");
     }
-    let malformed = "malformed RSA key";
-    let RsaKey { modulus, exponent } = first(key).ok_or(malformed)?;
-    // Go keeps the exponent in a signed number of 64 bits.
-    if bits(modulus) == 0 || !(1..64).contains(&bits(exponent)) {
-        return Err(malformed);
+
+    let malformed_error = "malformed RSA key";
+    let RsaKey { modulus, exponent } = decode_first(key).ok_or(malformed_error)?;
+    // Go stores the exponent in a signed 64-bit integer.
+    if bit_length(modulus) == 0 || !(1..64).contains(&bit_length(exponent)) {
+        return Err(malformed_error);
     }
-    let bits = bits(modulus);
-    let [modulus, exponent] = [modulus, exponent].map(|number| number.as_bytes().to_vec());
-    Ok(PublicKey::Rsa { modulus, exponent, bits })
+
+    Ok(PublicKey::Rsa {
+        modulus: modulus.as_bytes().to_vec(),
+        exponent: exponent.as_bytes().to_vec(),
+        bits: bit_length(modulus),
+    })
 }
 
-/// Returns the length of a number without its leading zeros.
-fn bits(number: UintRef<'_>) -> u64 {
+/// Returns the number of significant bits in `number`.
+fn bit_length(number: UintRef<'_>) -> u64 {
     let bytes = number.as_bytes();
     8 * bytes.len() as u64 - bytes.first().map_or(0, |byte| u64::from(byte.leading_zeros()))
 }
 
-fn ecdsa(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, KeyError> {
-    let curve = parameters.and_then(|curve| curve.decode_as::<Oid<'_>>().ok());
-    let (curve, bytes) = match curve.ok_or(KeyError::Malformed("ECDSA parameters"))?.0 {
-        // 1.2.840.10045.3.1.7
+fn parse_ecdsa_key(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, KeyError> {
+    let Oid(curve_oid) = parameters
+        .and_then(|curve| curve.decode_as::<Oid<'_>>().ok())
+        .ok_or(KeyError::Malformed("ECDSA parameters"))?;
+    let (curve, coordinate_len) = match curve_oid {
+        // 1.2.840.10045.3.1.7: prime256v1
         [0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7] => (Curve::P256, 32),
-        // 1.3.132.0.34
+        // 1.3.132.0.34: secp384r1
         [0x2b, 0x81, 4, 0, 34] => (Curve::P384, 48),
-        // 1.3.132.0.35
+        // 1.3.132.0.35: secp521r1
         [0x2b, 0x81, 4, 0, 35] => (Curve::P521, 66),
-        // 1.3.132.0.33
+        // 1.3.132.0.33: secp224r1
         [0x2b, 0x81, 4, 0, 33] => return Err(KeyError::P224),
         _ => return Err(KeyError::UnknownCurve),
     };
-    let wrong = KeyError::NotOnCurve;
-    if point.len() != 1 + 2 * bytes || point[0] != 4 {
-        return Err(wrong);
+
+    // An uncompressed point is the byte 4 followed by the two coordinates.
+    if point.len() != 1 + 2 * coordinate_len || point[0] != 4 {
+        return Err(KeyError::NotOnCurve);
     }
-    ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point).map_err(|_| wrong)?;
+    ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point)
+        .map_err(|_| KeyError::NotOnCurve)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
 }
 
 /// Validates a DSA key like Go. The key is never used.
-fn dsa(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Option<PublicKey> {
+fn parse_dsa_key(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Option<PublicKey> {
     let [p, q, g] = parameters?.decode_as::<Vec<UintRef<'_>>>().ok()?.try_into().ok()?;
-    [first(key)?, p, q, g].into_iter().all(|number| bits(number) > 0).then_some(PublicKey::Dsa)
+    [decode_first(key)?, p, q, g]
+        .into_iter()
+        .all(|number| bit_length(number) > 0)
+        .then_some(PublicKey::Dsa)
 }
 
 fn ecdsa_algorithm(curve: Curve, hash: Hash) -> &'static dyn VerificationAlgorithm {
@@ -207,13 +220,13 @@ fn ecdsa_algorithm(curve: Curve, hash: Hash) -> &'static dyn VerificationAlgorit
 }
 
 /// Returns whether Go would use the key: both numbers are odd, and the exponent has 2 to 31 bits.
-fn is_rsa_key(modulus: &[u8], exponent: &[u8]) -> bool {
+fn is_valid_rsa_key(modulus: &[u8], exponent: &[u8]) -> bool {
     let is_odd = |number: &[u8]| number.last().is_some_and(|byte| byte & 1 == 1);
-    let fits = exponent.len() < 4 || (exponent.len() == 4 && exponent[0] & 0x80 == 0);
-    is_odd(modulus) && is_odd(exponent) && exponent != [1] && fits
+    let fits_in_31_bits = exponent.len() < 4 || (exponent.len() == 4 && exponent[0] & 0x80 == 0);
+    is_odd(modulus) && is_odd(exponent) && exponent != [1] && fits_in_31_bits
 }
 
-/// Returns the algorithm of aws-lc for a scheme and a key of this length, if there is one.
+/// Returns the aws-lc algorithm for a scheme and key length, if aws-lc supports the combination.
 fn rsa_algorithm(bits: u64, scheme: Scheme) -> Option<&'static signature::RsaParameters> {
     Some(match scheme {
         Scheme::RsaPkcs1(Hash::Sha256) => {
@@ -222,7 +235,7 @@ fn rsa_algorithm(bits: u64, scheme: Scheme) -> Option<&'static signature::RsaPar
         Scheme::RsaPkcs1(Hash::Sha512) => {
             &signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY
         }
-        _ if bits < RSA_BITS_USUAL => return None,
+        _ if bits < RSA_BITS_FULL_SUPPORT_MIN => return None,
         Scheme::RsaPkcs1(Hash::Sha384) => &signature::RSA_PKCS1_2048_8192_SHA384,
         Scheme::RsaPss(Hash::Sha256) => &signature::RSA_PSS_2048_8192_SHA256,
         Scheme::RsaPss(Hash::Sha384) => &signature::RSA_PSS_2048_8192_SHA384,
@@ -233,14 +246,14 @@ fn rsa_algorithm(bits: u64, scheme: Scheme) -> Option<&'static signature::RsaPar
 
 impl Scheme {
     /// Parses the `AlgorithmIdentifier` of a certificate's signature.
-    pub(crate) fn read(identifier: AnyRef<'_>) -> Option<Scheme> {
+    pub(crate) fn parse(identifier: AnyRef<'_>) -> Option<Scheme> {
         let Algorithm { id: Oid(oid), parameters } = identifier.decode_as().ok()?;
         Some(match oid {
             // 1.2.840.113549.1.1: RSA
-            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last] => match last {
+            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last_component] => match last_component {
                 4 => Scheme::Insecure("MD5-RSA"),
                 5 => Scheme::Insecure("SHA1-RSA"),
-                10 => pss_hash(parameters).map_or(Scheme::Unknown, Scheme::RsaPss),
+                10 => parse_pss_hash(parameters).map_or(Scheme::Unknown, Scheme::RsaPss),
                 11 => Scheme::RsaPkcs1(Hash::Sha256),
                 12 => Scheme::RsaPkcs1(Hash::Sha384),
                 13 => Scheme::RsaPkcs1(Hash::Sha512),
@@ -259,23 +272,25 @@ impl Scheme {
     }
 }
 
-/// Returns the hash function of RSASSA-PSS parameters. Like Go, requires one function for the
-/// message and the mask, and a salt of the same length.
-fn pss_hash(parameters: Option<AnyRef<'_>>) -> Option<Hash> {
+/// Returns the hash function from RSASSA-PSS parameters. Like Go, requires the message and the mask
+/// to use the same function, and the salt to be as long as its digest.
+fn parse_pss_hash(parameters: Option<AnyRef<'_>>) -> Option<Hash> {
     let PssParameters { hash, mask, salt_bytes, trailer } = parameters?.decode_as().ok()?;
-    let hash = hash_of(&hash)?;
+    let hash = parse_hash_algorithm(&hash)?;
     // 1.2.840.113549.1.1.8: MGF1
     let is_mgf1 = mask.id.0 == [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 8];
-    let same = hash_of(&mask.parameters?.decode_as().ok()?)? == hash;
+    let mask_hash = parse_hash_algorithm(&mask.parameters?.decode_as().ok()?)?;
     // The trailer field has only one valid value, which is the default.
-    (is_mgf1 && same && salt_bytes == hash.bytes() && trailer.unwrap_or(1) == 1).then_some(hash)
+    let has_valid_trailer = trailer.unwrap_or(1) == 1;
+    (is_mgf1 && mask_hash == hash && salt_bytes == hash.digest_len() && has_valid_trailer)
+        .then_some(hash)
 }
 
-fn hash_of(algorithm: &Algorithm<'_>) -> Option<Hash> {
+fn parse_hash_algorithm(algorithm: &Algorithm<'_>) -> Option<Hash> {
     if !algorithm.parameters.is_none_or(AnyRef::is_null) {
         return None;
     }
-    // 2.16.840.1.101.3.4.2
+    // 2.16.840.1.101.3.4.2: NIST hash algorithms
     match algorithm.id.0.strip_prefix(&[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2])? {
         [1] => Some(Hash::Sha256),
         [2] => Some(Hash::Sha384),
@@ -285,8 +300,8 @@ fn hash_of(algorithm: &Algorithm<'_>) -> Option<Hash> {
 }
 
 impl Hash {
-    /// Returns the length of a hash value.
-    fn bytes(self) -> u8 {
+    /// Returns the length of a digest in bytes.
+    fn digest_len(self) -> u8 {
         match self {
             Hash::Sha256 => 32,
             Hash::Sha384 => 48,
@@ -299,27 +314,27 @@ impl Hash {
 mod tests {
     use super::*;
 
-    /// Modulus of a key of 1024 bits.
+    /// Modulus of a 1024-bit RSA key.
     const MODULUS: &str = "\
         bd4ce67c42e8c45ff156fe2d5af38d65238d7f49a32dedd33664dffa403aa305bb4d919af00886ae4350a0bb\
         757f9fe1a5b34c90e37baa1645e356bb757741979d390835b26a125c7b6f5ec142e7e59502c9c99105fb4e5c\
         205067ed42c2be6ddc181d168c06eeee1160d6d4ddb727aea270daa8f83177e599a1243ce53abb31";
-    /// Its signature of `etcd`, by PKCS #1 with SHA-256.
+    /// The key's signature of the message `etcd`, using PKCS #1 with SHA-256.
     const SIGNATURE: &str = "\
         5d481e50e4119e672346adf848c89220ada065a1de64c6d447749a210e7976c8df32a2cfc8571fbb902adf82\
         e354a4b327febfe6f421b16f36861280f4c7e81deddec818d7c76b99295e174f6248384a2ca85d2a9fcda7df\
         fa555e32cbc353afa5d3a74de573c8af69d45d0767c6fe24620a4d71c94843853636a0b8e582a27b";
 
     #[test]
-    fn a_short_key_of_a_ca_works_with_the_schemes_that_the_library_has() {
+    fn rsa_1024_key_verifies_pkcs1_but_rejects_pss() {
         let modulus = hex::decode(MODULUS).unwrap();
         let signature = hex::decode(SIGNATURE).unwrap();
         let key = PublicKey::Rsa { modulus, exponent: vec![1, 0, 1], bits: 1024 };
-        let usual = Scheme::RsaPkcs1(Hash::Sha256);
-        assert_eq!(key.verify(usual, b"etcd", &signature), Ok(()));
-        assert!(key.verify(usual, b"etce", &signature).is_err());
-        let refused = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature);
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("1024 bits") && refused.contains("openssl genrsa"), "{refused}");
+        let pkcs1_scheme = Scheme::RsaPkcs1(Hash::Sha256);
+        assert_eq!(key.verify(pkcs1_scheme, b"etcd", &signature), Ok(()));
+        assert!(key.verify(pkcs1_scheme, b"etce", &signature).is_err());
+        let result = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature);
+        let message = result.unwrap_err().to_string();
+        assert!(message.contains("1024 bits") && message.contains("openssl genrsa"), "{message}");
     }
 }

@@ -9,9 +9,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::ca_pool::CaPool;
 use crate::certificate::Certificate;
-use crate::errors::NEW_KEY;
+use crate::errors::NEW_KEY_ADVICE;
 use crate::extensions::Purpose;
-use crate::handshake_error::{refuse_client, refuse_server, refuse_signature};
+use crate::handshake_error::{reject_client, reject_server, reject_signature};
 use crate::signature::{Curve, Hash, PublicKey, Scheme};
 
 /// Signature schemes for handshakes, in Go's order of preference.
@@ -39,7 +39,7 @@ pub struct ClientVerifier {
 #[derive(Debug)]
 pub struct ServerVerifier(OnceLock<CaPool>);
 
-/// Accepts any certificate of a server, but verifies that the server has its key. Used for
+/// Accepts any server certificate, but verifies that the server holds its private key. Used for
 /// `--insecure-skip-tls-verify` and self-signed certificates of members.
 #[derive(Debug)]
 pub struct AcceptAnyServer;
@@ -47,7 +47,8 @@ pub struct AcceptAnyServer;
 impl ClientVerifier {
     /// Requires client certificates that lead to one of these CAs.
     pub fn new(authorities: CaPool) -> ClientVerifier {
-        let subjects = authorities.certificates().iter().map(|one| one.subject.clone().into());
+        let subjects =
+            authorities.certificates().iter().map(|certificate| certificate.subject.clone().into());
         ClientVerifier { subjects: subjects.collect(), authorities }
     }
 }
@@ -58,36 +59,41 @@ impl ServerVerifier {
         Arc::new(ServerVerifier(authorities.into()))
     }
 
-    /// Trusts the CAs of this machine. As in Go, the first handshake reads them: most
+    /// Trusts the system's CAs. As in Go, they are loaded during the first handshake, because most
     /// members never need them.
+    // RENAME of_system=with_system_cas
     pub fn of_system() -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier(OnceLock::new()))
     }
 }
 
-fn chain<'a>(leaf: &CertificateDer<'a>, others: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
-    [leaf].into_iter().chain(others).cloned().collect()
+fn build_chain<'a>(
+    leaf: &CertificateDer<'a>,
+    intermediates: &[CertificateDer<'a>],
+) -> Vec<CertificateDer<'a>> {
+    [leaf].into_iter().chain(intermediates).cloned().collect()
 }
 
-fn seconds(now: UnixTime) -> i64 {
+fn unix_seconds(now: UnixTime) -> i64 {
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Verifies that the other side has the key of its certificate.
+/// Verifies the handshake signature, which proves that the peer holds the certificate's key.
 fn verify_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
-    signed: &DigitallySignedStruct,
+    signature: &DigitallySignedStruct,
     is_tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
     let certificate =
-        Certificate::read(certificate).map_err(|why| refuse_signature(&why.to_string()))?;
+        Certificate::read(certificate).map_err(|error| reject_signature(&error.to_string()))?;
     let key = &certificate.key;
-    if let Some(bits) = key.short_bits() {
-        let why = format!("the RSA key of {certificate} has {bits} bits, fewer than 2048");
-        return Err(refuse_signature(&format!("{why}; {NEW_KEY}")));
+    if let Some(bits) = key.weak_rsa_bits() {
+        let reason = format!("the RSA key of {certificate} has {bits} bits, fewer than 2048");
+        return Err(reject_signature(&format!("{reason}; {NEW_KEY_ADVICE}")));
     }
-    let (scheme, curve) = match signed.scheme {
+
+    let (scheme, curve) = match signature.scheme {
         SignatureScheme::RSA_PSS_SHA256 => (Scheme::RsaPss(Hash::Sha256), None),
         SignatureScheme::RSA_PSS_SHA384 => (Scheme::RsaPss(Hash::Sha384), None),
         SignatureScheme::RSA_PSS_SHA512 => (Scheme::RsaPss(Hash::Sha512), None),
@@ -101,34 +107,38 @@ fn verify_signature(
         _ => return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into()),
     };
     // Before TLS 1.3, the name of a scheme does not determine the curve.
-    let wrong_curve = matches!(key, PublicKey::Ecdsa(own, _) if curve.is_some_and(|c| *own != c));
-    if is_tls13 && wrong_curve {
+    let is_wrong_curve = match (key, curve) {
+        (PublicKey::Ecdsa(key_curve, _), Some(scheme_curve)) => *key_curve != scheme_curve,
+        _ => false,
+    };
+    if is_tls13 && is_wrong_curve {
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     }
-    let verified = key.verify(scheme, message, signed.signature());
-    verified.map_err(|why| refuse_signature(&why.to_string()))?;
+
+    key.verify(scheme, message, signature.signature())
+        .map_err(|error| reject_signature(&error.to_string()))?;
     Ok(HandshakeSignatureValid::assertion())
 }
 
 /// Methods that all verifiers have in common.
-macro_rules! verify_signatures {
+macro_rules! impl_signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
             certificate: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
+            signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_signature(message, certificate, signed, false)
+            verify_signature(message, certificate, signature, false)
         }
 
         fn verify_tls13_signature(
             &self,
             message: &[u8],
             certificate: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
+            signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_signature(message, certificate, signed, true)
+            verify_signature(message, certificate, signature, true)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -148,13 +158,14 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let chain = chain(end_entity, intermediates);
-        let verified = self.authorities.verify(&chain, Purpose::Client, None, seconds(now));
-        verified.map_err(|refusal| refuse_client(&refusal))?;
+        let chain = build_chain(end_entity, intermediates);
+        self.authorities
+            .verify(&chain, Purpose::Client, None, unix_seconds(now))
+            .map_err(|error| reject_client(&error))?;
         Ok(ClientCertVerified::assertion())
     }
 
-    verify_signatures!();
+    impl_signature_methods!();
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -166,26 +177,29 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let chain = chain(end_entity, intermediates);
+        let chain = build_chain(end_entity, intermediates);
         let host = server_name.to_str();
-        let verify = |all: &CaPool| all.verify(&chain, Purpose::Server, Some(&host), seconds(now));
-        let verified = match self.0.get() {
+        let verify =
+            |pool: &CaPool| pool.verify(&chain, Purpose::Server, Some(&host), unix_seconds(now));
+
+        let result = match self.0.get() {
             Some(authorities) => verify(authorities),
             None => {
                 let authorities = CaPool::of_system();
-                let verified = verify(&authorities);
-                // A process without free descriptors reads no file. The next handshake tries again.
+                let result = verify(&authorities);
+                // An empty pool may mean that the process ran out of file descriptors, so it is
+                // not cached and the next handshake tries again.
                 if !authorities.certificates().is_empty() {
                     self.0.get_or_init(|| authorities);
                 }
-                verified
+                result
             }
         };
-        verified.map_err(|refusal| refuse_server(&refusal))?;
+        result.map_err(|error| reject_server(&error))?;
         Ok(ServerCertVerified::assertion())
     }
 
-    verify_signatures!();
+    impl_signature_methods!();
 }
 
 impl ServerCertVerifier for AcceptAnyServer {
@@ -200,5 +214,5 @@ impl ServerCertVerifier for AcceptAnyServer {
         Ok(ServerCertVerified::assertion())
     }
 
-    verify_signatures!();
+    impl_signature_methods!();
 }

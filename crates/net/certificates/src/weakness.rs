@@ -1,4 +1,4 @@
-//! Logs accepted certificates that are weak by today's standards, each of them once.
+//! Warns once about each accepted certificate that is weak by current standards.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,44 +9,51 @@ use mainstay_types::limits::WEAK_CERTIFICATES_LOGGED_MAX;
 use crate::certificate::Certificate;
 
 /// File and serial number of the certificates that were logged.
-static LOGGED: Mutex<BTreeSet<(String, Vec<u8>)>> = Mutex::new(BTreeSet::new());
+static LOGGED_CERTIFICATES: Mutex<BTreeSet<(String, Vec<u8>)>> = Mutex::new(BTreeSet::new());
 
-/// Returns descriptions of a certificate's weaknesses.
-fn reasons(certificate: &Certificate) -> Vec<String> {
-    let bits = certificate.key.short_bits();
-    let short = bits.map(|bits| format!("the RSA key has {bits} bits, fewer than 2048"));
-    let old = (certificate.version < 3).then(|| {
-        format!(
+fn describe_weaknesses(certificate: &Certificate) -> Vec<String> {
+    let mut weaknesses = Vec::new();
+    if let Some(bits) = certificate.key.weak_rsa_bits() {
+        weaknesses.push(format!("the RSA key has {bits} bits, fewer than 2048"));
+    }
+    if certificate.version < 3 {
+        weaknesses.push(format!(
             "the certificate has X.509 version {}, which has no key usages",
             certificate.version
-        )
-    });
-    short.into_iter().chain(old).collect()
+        ));
+    }
+    weaknesses
 }
 
-/// Logs the weakness of a certificate in a file.
+/// Logs a warning if a certificate loaded from `file` is weak.
 pub(crate) fn warn_if_file_weak(certificate: &Certificate, file: &Path) {
     warn_if_weak(certificate, Some(file));
 }
 
-/// Logs the weakness of an accepted certificate of the other side.
+/// Logs a warning if a certificate accepted from a peer is weak.
 pub(crate) fn warn_if_peer_weak(certificate: &Certificate) {
     warn_if_weak(certificate, None);
 }
 
 fn warn_if_weak(certificate: &Certificate, file: Option<&Path>) {
-    let reasons = reasons(certificate);
+    let reasons = describe_weaknesses(certificate);
     if reasons.is_empty() {
         return;
     }
+
     let file_name = file.map(|file| file.display().to_string());
     let path = file_name.unwrap_or_else(|| "shown in a handshake".to_owned());
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_full = logged.len() >= WEAK_CERTIFICATES_LOGGED_MAX;
-    if is_full || !logged.insert((path.clone(), certificate.serial.clone())) {
+    let mut logged_certificates =
+        LOGGED_CERTIFICATES.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged_certificates.len() >= WEAK_CERTIFICATES_LOGGED_MAX {
         return;
     }
-    drop(logged);
+    let is_new = logged_certificates.insert((path.clone(), certificate.serial.clone()));
+    if !is_new {
+        return;
+    }
+    drop(logged_certificates);
+
     let subject = certificate.description();
     let reason = reasons.join("; ");
     tracing::warn!(certificate = subject, path, reason, "accepted a weak certificate");

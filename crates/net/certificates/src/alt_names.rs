@@ -1,0 +1,180 @@
+//! Subject alternative names, and matching a host against them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use der::Tagged as _;
+use der::asn1::AnyRef;
+
+use crate::asn1::{decode_first, general_name};
+use crate::errors::ParseError;
+use crate::uri;
+
+/// Names for which a certificate is valid. The common name does not count, as in Go.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AltNames {
+    pub(crate) dns: Vec<String>,
+    pub(crate) emails: Vec<String>,
+    pub(crate) addresses: Vec<EncodedIp>,
+    /// Hosts of URIs, with their ports. Empty for a URI without a host.
+    pub(crate) uri_hosts: Vec<String>,
+}
+
+/// An IP address in its encoded form. An IPv4-mapped address stays `V6`, which matters for name
+/// constraints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EncodedIp {
+    V4([u8; 4]),
+    V6([u8; 16]),
+}
+
+impl EncodedIp {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<EncodedIp> {
+        let ipv4 = <[u8; 4]>::try_from(bytes).map(EncodedIp::V4);
+        ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(EncodedIp::V6)).ok()
+    }
+
+    /// Returns the canonical address, converting an IPv4-mapped address to IPv4.
+    pub(crate) fn to_ip(self) -> IpAddr {
+        match self {
+            EncodedIp::V4(bytes) => Ipv4Addr::from(bytes).into(),
+            EncodedIp::V6(bytes) => Ipv6Addr::from(bytes).to_canonical(),
+        }
+    }
+}
+
+impl AltNames {
+    /// Parses the subject alternative name extension.
+    pub(crate) fn parse(value: &[u8]) -> Result<AltNames, ParseError> {
+        let malformed_error = || ParseError::Malformed("subject alternative names");
+        let mut names = AltNames::default();
+        for name in decode_first::<Vec<AnyRef<'_>>>(value).ok_or_else(malformed_error)? {
+            let decode_ascii = || match str::from_utf8(name.value()) {
+                Ok(text) if text.is_ascii() => Ok(text.to_owned()),
+                _ => Err(malformed_error()),
+            };
+            match name.tag() {
+                general_name::EMAIL => names.emails.push(decode_ascii()?),
+                general_name::DNS => names.dns.push(decode_ascii()?),
+                general_name::URI => {
+                    let uri_text = decode_ascii()?;
+                    let host = uri::parse_host(&uri_text).filter(|host| is_domain(host, false));
+                    names.uri_hosts.push(host.ok_or_else(|| ParseError::Uri(uri_text.clone()))?);
+                }
+                general_name::ADDRESS => names
+                    .addresses
+                    .push(EncodedIp::parse(name.value()).ok_or_else(malformed_error)?),
+                // Go only supports single-byte tags.
+                tag if tag.number().value() > 30 => return Err(malformed_error()),
+                _ => {}
+            }
+        }
+        Ok(names)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        let name_lists = [&self.dns, &self.emails, &self.uri_hosts];
+        name_lists.iter().all(|names| names.is_empty()) && self.addresses.is_empty()
+    }
+
+    /// Returns whether the names include a host, which is an IP address or a name.
+    pub(crate) fn matches_host(&self, host: &str) -> bool {
+        let unbracketed_host =
+            host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        if let Ok(address) = unbracketed_host.parse::<IpAddr>() {
+            let address = address.to_canonical();
+            return self.addresses.iter().any(|entry| entry.to_ip() == address);
+        }
+        let relative_host = host.strip_suffix('.').unwrap_or(host);
+        let is_valid_host = is_hostname(relative_host, false);
+        self.dns.iter().any(|name| {
+            if is_valid_host && is_hostname(name, true) {
+                matches_pattern(name, relative_host)
+            } else {
+                // A name that is not a valid host name must match exactly.
+                !matches!(host, "" | ".") && name.eq_ignore_ascii_case(host)
+            }
+        })
+    }
+
+    /// Formats the names for messages.
+    pub(crate) fn format_names(&self) -> String {
+        const LISTED_NAMES_MAX: usize = 20;
+        let addresses = self.addresses.iter().map(|address| address.to_ip().to_string());
+        let all_names =
+            self.dns.iter().map(|name| name.escape_debug().to_string()).chain(addresses);
+        let mut listed_names: Vec<String> = all_names.take(LISTED_NAMES_MAX).collect();
+        if self.dns.len() + self.addresses.len() > LISTED_NAMES_MAX {
+            listed_names.push("…".to_owned());
+        }
+        listed_names.join(", ")
+    }
+}
+
+/// Returns whether a name is a valid host name. The first label of a pattern may be `*`.
+fn is_hostname(name: &str, is_pattern: bool) -> bool {
+    let is_valid_label = |(index, label): (usize, &str)| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        (is_pattern && index == 0 && label == "*")
+            || (!label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed))
+    };
+    name != "*" && name.split('.').enumerate().all(is_valid_label)
+}
+
+fn matches_pattern(pattern: &str, host: &str) -> bool {
+    let mut pattern_labels = pattern.split('.');
+    let mut host_labels = host.split('.');
+    let mut is_first = true;
+    loop {
+        match (pattern_labels.next(), host_labels.next()) {
+            (None, None) => return true,
+            (Some(pattern_label), Some(host_label)) => {
+                let is_wildcard = is_first && pattern_label == "*";
+                if !is_wildcard && !pattern_label.eq_ignore_ascii_case(host_label) {
+                    return false;
+                }
+            }
+            _ => return false,
+        }
+        is_first = false;
+    }
+}
+
+/// Returns whether `text` is a domain under Go's lenient rules. A constraint may begin with a dot.
+pub(crate) fn is_domain(text: &str, is_constraint: bool) -> bool {
+    if text.is_empty() {
+        return true;
+    }
+    let text = text.strip_prefix('.').filter(|_| is_constraint).unwrap_or(text);
+    text.bytes().all(|byte| (33..=126).contains(&byte))
+        && text.split('.').all(|part| !part.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn alt_names(dns: &[&str], addresses: &[&[u8]]) -> AltNames {
+        AltNames {
+            dns: dns.iter().map(|name| (*name).to_owned()).collect(),
+            addresses: addresses.iter().map(|bytes| EncodedIp::parse(bytes).unwrap()).collect(),
+            ..AltNames::default()
+        }
+    }
+
+    #[test]
+    fn alt_names_match_hosts_like_go() {
+        let names = alt_names(&["a.example", "*.b.example", "odd name", "*"], &[&[10, 0, 0, 1]]);
+        for host in ["a.example", "A.Example.", "x.b.example", "odd name", "10.0.0.1", "[10.0.0.1]"]
+        {
+            assert!(names.matches_host(host), "{host}");
+        }
+        assert!(names.matches_host("::ffff:10.0.0.1"));
+        for host in ["b.example", "x.y.b.example", "10.0.0.2", "example", "", ".", "c", "ODD  NAME"]
+        {
+            assert!(!names.matches_host(host), "{host}");
+        }
+
+        // An IP address is never compared with DNS names.
+        assert!(!alt_names(&["10.0.0.1"], &[]).matches_host("10.0.0.1"));
+    }
+}
