@@ -1,8 +1,8 @@
 //! DNS client for SRV and PTR records (RFC 1035, RFC 2782).
 //!
-//! The system's resolver offers no SRV lookup without unsafe code, and returns only one name of an
-//! address. The crate `domain` encodes and parses the messages. This module asks the servers in
-//! the order of Go's resolver, and fails with its texts.
+//! The system resolver offers no SRV lookup without unsafe code, and its reverse lookup returns
+//! only one name. The `domain` crate encodes and parses the messages. This module queries servers
+//! in the same order as Go's resolver, and uses the same error messages.
 
 mod conf;
 mod message;
@@ -19,31 +19,32 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::hosts::Hosts;
-use conf::Conf;
-use message::{DnsReply, Malformed};
+use crate::hosts::HostsFile;
+use conf::ResolvConf;
+use message::{DnsReply, MalformedMessage};
 
-/// Address and rank of a service, from its SRV record.
+/// Location and priority of a service, from its SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SrvRecord {
     /// Services with the lowest number are used first.
     pub priority: u16,
-    /// Share of the connections among services of one priority.
+    /// Relative share of connections among services with the same priority.
     pub weight: u16,
     /// Port of the service.
     pub port: u16,
-    /// Host of the service, with the dot that ends a full name.
+    /// Fully qualified host name of the service, including the trailing dot.
     pub target: String,
 }
 
 /// Client that queries name servers as Go's resolver does.
+// RENAME Dns=DnsClient
 pub struct Dns {
-    conf: Conf,
+    conf: ResolvConf,
 }
 
 /// Reason why a query failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum QueryError {
     #[error("no such host")]
     NoSuchHost,
     #[error("server misbehaving")]
@@ -55,169 +56,186 @@ enum Failure {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("cannot unmarshal DNS message")]
-    Malformed(#[from] Malformed),
+    MalformedMessage(#[from] MalformedMessage),
 }
 
-/// A lookup that has failed, in the words of Go's resolver.
+/// A failed DNS lookup. The message matches Go's resolver.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct LookupError(Lookup);
+// RENAME LookupError=DnsLookupError
+pub struct LookupError(LookupErrorKind);
 
 #[derive(Debug, thiserror::Error)]
-enum Lookup {
-    #[error("lookup {name}{}: {why}", .server.map(|at| format!(" on {at}")).unwrap_or_default())]
-    One { name: String, server: Option<SocketAddr>, why: Failure },
+enum LookupErrorKind {
+    #[error("lookup {name}{}: {cause}", .server.map(|server| format!(" on {server}")).unwrap_or_default())]
+    Single { name: String, server: Option<SocketAddr>, cause: QueryError },
     #[error("dns lookup errors: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and "))]
-    All(Vec<LookupError>),
+    Multiple(Vec<LookupError>),
+}
+
+/// A query error, together with the name server that caused it, if any.
+struct QueryFailure {
+    cause: QueryError,
+    server: Option<SocketAddr>,
 }
 
 impl Dns {
-    /// Reads `/etc/resolv.conf`. Without this file, the resolver on this machine is used.
+    /// Reads `/etc/resolv.conf`. If the file is missing, the name server on localhost is used.
+    // RENAME from_machine=from_system
     pub fn from_machine() -> Dns {
         let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        Dns { conf: Conf::parse(&text) }
+        Dns { conf: ResolvConf::parse(&text) }
     }
 
     #[cfg(test)]
     pub(crate) fn with_servers(
         servers: Vec<SocketAddr>,
-        search: &[&str],
-        wait: std::time::Duration,
+        search_domains: &[&str],
+        query_timeout: std::time::Duration,
     ) -> Dns {
-        let mut conf = Conf::parse("");
+        let mut conf = ResolvConf::parse("");
         conf.servers = servers;
-        conf.search = search.iter().map(|&suffix| suffix.to_owned()).collect();
-        conf.timeout = wait;
+        conf.search = search_domains.iter().map(|&suffix| suffix.to_owned()).collect();
+        conf.timeout = query_timeout;
         Dns { conf }
     }
 
-    /// Returns the SRV records of `name`, by priority, then heaviest first.
+    /// Returns the SRV records of `name`, sorted by ascending priority and then descending weight.
     ///
     /// # Errors
-    /// The name has no records, no server replies, or a record names an invalid host. The texts are
-    /// those of Go's resolver.
+    /// Fails if the name has no records, no server replies, or a record has an invalid host name.
     pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, LookupError> {
-        let mut last = (Failure::NoSuchHost, None);
-        for full in self.conf.full_names(name) {
-            match self.query_all(&full, Rtype::SRV).await {
-                Ok(DnsReply { records: mut found, .. }) => {
-                    found.sort_by_key(|one| (one.priority, u16::MAX - one.weight));
-                    return if found.iter().all(|one| is_host(&one.target)) {
-                        Ok(found)
+        let mut last_failure = QueryFailure { cause: QueryError::NoSuchHost, server: None };
+        for full_name in self.conf.full_names(name) {
+            match self.query_servers(&full_name, Rtype::SRV).await {
+                Ok(DnsReply { mut records, .. }) => {
+                    records.sort_by_key(|record| (record.priority, u16::MAX - record.weight));
+                    return if records.iter().all(|record| is_valid_hostname(&record.target)) {
+                        Ok(records)
                     } else {
-                        Err(describe(name, (Failure::InvalidNames, None)))
+                        let failure =
+                            QueryFailure { cause: QueryError::InvalidNames, server: None };
+                        Err(lookup_error(name, failure))
                     };
                 }
-                Err(failure) => last = failure,
+                Err(failure) => last_failure = failure,
             }
         }
-        Err(describe(name, last))
+        Err(lookup_error(name, last_failure))
     }
 
-    /// Returns all names of an address, without final dots: those in `/etc/hosts`, or else those in
-    /// its PTR records.
+    /// Returns all names of `address`, without trailing dots. Uses `/etc/hosts` if it lists the
+    /// address, and PTR records otherwise.
     ///
     /// # Errors
-    /// The address has no name, or no server replies. The texts are those of Go's resolver.
+    /// Fails if the address has no name or no server replies.
     pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, LookupError> {
-        let mut names = Hosts::from_machine().names(address);
+        let mut names = HostsFile::from_machine().names(address);
         if names.is_empty() {
-            let full = reverse_name(address);
-            let reply = self.query_all(&full, Rtype::PTR).await;
-            names = reply.map_err(|failure| describe(&full, failure))?.names;
-            names.retain(|name| is_host(name));
+            let full_name = reverse_name(address);
+            let reply = self.query_servers(&full_name, Rtype::PTR).await;
+            names = reply.map_err(|failure| lookup_error(&full_name, failure))?.names;
+            names.retain(|name| is_valid_hostname(name));
         }
         Ok(names.iter().map(|name| name.strip_suffix('.').unwrap_or(name).to_owned()).collect())
     }
 
-    /// Returns the client endpoints in the records of `domain`, those with TLS first. `suffix` is
-    /// appended to the service names, and is mostly empty (etcd's `client/pkg/srv`).
+    /// Returns the client URLs from the SRV records of `domain`, with TLS endpoints first. `suffix`
+    /// is appended to the service names, and is usually empty (etcd's `client/pkg/srv`).
     ///
     /// # Errors
-    /// The domain has neither kind of endpoint, in etcd's words.
+    /// Fails with etcd's message if neither TLS nor plaintext endpoints are found.
+    // RENAME endpoints=lookup_client_endpoints
     pub async fn endpoints(&self, domain: &str, suffix: &str) -> Result<Vec<String>, LookupError> {
-        let found = self.lookup_client_srv(domain, suffix).await?;
-        Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
+        let endpoints = self.lookup_client_srv(domain, suffix).await?;
+        Ok(endpoints.into_iter().map(|(endpoint, _)| endpoint).collect())
     }
 
     /// Returns the client endpoints of `domain` like [`Dns::endpoints`], each with its record.
     ///
     /// # Errors
-    /// The errors are those of [`Dns::endpoints`].
+    /// Fails under the same conditions as [`Dns::endpoints`].
     pub async fn lookup_client_srv(
         &self,
         domain: &str,
         suffix: &str,
     ) -> Result<Vec<(String, SrvRecord)>, LookupError> {
-        let dash = if suffix.is_empty() { "" } else { "-" };
-        let mut found = Vec::new();
+        let separator = if suffix.is_empty() { "" } else { "-" };
+        let mut endpoints = Vec::new();
         let mut errors = Vec::new();
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
-            match self.lookup_srv(&format!("_{service}{dash}{suffix}._tcp.{domain}")).await {
-                Ok(services) => found.extend(services.into_iter().map(|one| {
-                    // Certificates name the host without the final dot.
-                    let host = one.target.strip_suffix('.').unwrap_or(&one.target);
-                    (format!("{scheme}://{host}:{}", one.port), one)
+            match self.lookup_srv(&format!("_{service}{separator}{suffix}._tcp.{domain}")).await {
+                Ok(records) => endpoints.extend(records.into_iter().map(|record| {
+                    // Certificates list the host without the trailing dot.
+                    let host = record.target.strip_suffix('.').unwrap_or(&record.target);
+                    (format!("{scheme}://{host}:{}", record.port), record)
                 })),
                 Err(error) => errors.push(error),
             }
         }
-        if found.is_empty() {
-            return Err(LookupError(Lookup::All(errors)));
+
+        if endpoints.is_empty() {
+            return Err(LookupError(LookupErrorKind::Multiple(errors)));
         }
-        Ok(found)
+        Ok(endpoints)
     }
 
     /// Queries all servers in turn, in several rounds, until one gives a definite result.
-    async fn query_all(
+    async fn query_servers(
         &self,
-        full: &str,
-        kind: Rtype,
-    ) -> Result<DnsReply, (Failure, Option<SocketAddr>)> {
-        let mut last = (Failure::NoSuchHost, None);
+        full_name: &str,
+        record_type: Rtype,
+    ) -> Result<DnsReply, QueryFailure> {
+        let mut last_failure = QueryFailure { cause: QueryError::NoSuchHost, server: None };
         for _ in 0..self.conf.attempts {
             for &server in &self.conf.servers {
-                match self.query_server(server, full, kind).await {
-                    Ok(found) => return Ok(found),
-                    // A server that knows that the name does not exist ends the search.
-                    Err(Failure::NoSuchHost) => return Err((Failure::NoSuchHost, Some(server))),
-                    Err(failure) => last = (failure, Some(server)),
+                match self.query_server(server, full_name, record_type).await {
+                    Ok(reply) => return Ok(reply),
+                    // "No such host" is definite, so the remaining servers are not queried.
+                    Err(cause @ QueryError::NoSuchHost) => {
+                        return Err(QueryFailure { cause, server: Some(server) });
+                    }
+                    Err(cause) => last_failure = QueryFailure { cause, server: Some(server) },
                 }
             }
         }
-        Err(last)
+        Err(last_failure)
     }
 
     async fn query_server(
         &self,
         server: SocketAddr,
-        full: &str,
-        kind: Rtype,
-    ) -> Result<DnsReply, Failure> {
+        full_name: &str,
+        record_type: Rtype,
+    ) -> Result<DnsReply, QueryError> {
         // A forged reply must guess this random id and the port that the system chose.
         let id = (RandomState::new().build_hasher().finish() & 0xffff) as u16;
-        let question = message::encode_query(id, full, kind)?;
-        let answer = timeout(self.conf.timeout, query_udp(server, &question)).await;
-        let mut answer = answer.map_err(|_| Failure::Timeout)??;
-        if answer.truncated {
-            let whole = timeout(self.conf.timeout, query_tcp(server, &question)).await;
-            answer = whole.map_err(|_| Failure::Timeout)??;
+        let query = message::encode_query(id, full_name, record_type)?;
+
+        let udp_result = timeout(self.conf.timeout, query_udp(server, &query)).await;
+        let mut reply = udp_result.map_err(|_| QueryError::Timeout)??;
+        if reply.is_truncated {
+            let tcp_result = timeout(self.conf.timeout, query_tcp(server, &query)).await;
+            reply = tcp_result.map_err(|_| QueryError::Timeout)??;
         }
-        let count = if kind == Rtype::SRV { answer.records.len() } else { answer.names.len() };
-        match answer.code {
-            Rcode::NOERROR if count == 0 => Err(Failure::NoSuchHost),
-            Rcode::NOERROR => Ok(answer),
-            Rcode::NXDOMAIN => Err(Failure::NoSuchHost),
-            _ => Err(Failure::Misbehaving),
+
+        let record_count =
+            if record_type == Rtype::SRV { reply.records.len() } else { reply.names.len() };
+        match reply.code {
+            Rcode::NOERROR if record_count == 0 => Err(QueryError::NoSuchHost),
+            Rcode::NOERROR => Ok(reply),
+            Rcode::NXDOMAIN => Err(QueryError::NoSuchHost),
+            _ => Err(QueryError::Misbehaving),
         }
     }
 }
 
-fn describe(name: &str, (why, server): (Failure, Option<SocketAddr>)) -> LookupError {
-    LookupError(Lookup::One { name: name.to_owned(), server, why })
+fn lookup_error(name: &str, failure: QueryFailure) -> LookupError {
+    let QueryFailure { cause, server } = failure;
+    LookupError(LookupErrorKind::Single { name: name.to_owned(), server, cause })
 }
 
-/// Returns the name under which the PTR records of an address are kept (RFC 3596, 2.5).
+/// Returns the domain name that holds the PTR records of `address` (RFC 3596, 2.5).
 fn reverse_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -232,48 +250,50 @@ fn reverse_name(address: IpAddr) -> String {
 }
 
 /// Returns the first reply that matches the query. Other packets may be forged.
-async fn query_udp(server: SocketAddr, question: &[u8]) -> Result<DnsReply, Failure> {
-    let any = if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
-    let socket = UdpSocket::bind(any).await?;
+async fn query_udp(server: SocketAddr, query: &[u8]) -> Result<DnsReply, QueryError> {
+    let local_address = if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
+    let socket = UdpSocket::bind(local_address).await?;
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
+
     let mut buffer = vec![0; DNS_UDP_ANSWER_BYTES_MAX];
     loop {
         let len = socket.recv(&mut buffer).await?;
-        if message::is_reply_to(&buffer[..len], question) {
-            return Ok(message::read(&buffer[..len])?);
+        if message::is_reply_to(&buffer[..len], query) {
+            return Ok(message::decode_reply(&buffer[..len])?);
         }
     }
 }
 
-async fn query_tcp(server: SocketAddr, question: &[u8]) -> Result<DnsReply, Failure> {
+async fn query_tcp(server: SocketAddr, query: &[u8]) -> Result<DnsReply, QueryError> {
     let mut socket = TcpStream::connect(server).await?;
-    let len = u16::try_from(question.len()).map_err(|_| Malformed)?;
-    socket.write_all(&[&len.to_be_bytes(), question].concat()).await?;
-    // The length is 16 bits: at most 64 KiB.
+    let len = u16::try_from(query.len()).map_err(|_| MalformedMessage)?;
+    socket.write_all(&[&len.to_be_bytes(), query].concat()).await?;
+
+    // The 16-bit length prefix limits this allocation to 64 KiB.
     let mut buffer = vec![0; usize::from(socket.read_u16().await?)];
     socket.read_exact(&mut buffer).await?;
-    if !message::is_reply_to(&buffer, question) {
-        return Err(Malformed.into());
+    if !message::is_reply_to(&buffer, query) {
+        return Err(MalformedMessage.into());
     }
-    Ok(message::read(&buffer)?)
+    Ok(message::decode_reply(&buffer)?)
 }
 
-/// Returns whether a target can be a host (Go's `isDomainName`, but with fewer characters allowed).
-fn is_host(target: &str) -> bool {
-    target == "."
-        || target.strip_suffix('.').unwrap_or(target).split('.').all(|label| {
-            (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-                && !label.starts_with('-')
-                && !label.ends_with('-')
-        })
+/// Validates a host name like Go's `isDomainName`, but allows fewer characters.
+fn is_valid_hostname(target: &str) -> bool {
+    let is_valid_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    target == "." || target.strip_suffix('.').unwrap_or(target).split('.').all(is_valid_label)
 }
 
 /// Parses a name server's reply, for the fuzzer. Returns the number of services, or `None` for an
 /// invalid reply.
 pub fn parse_reply(bytes: &[u8]) -> Option<usize> {
-    message::read(bytes).ok().map(|answer| answer.records.len())
+    message::decode_reply(bytes).ok().map(|reply| reply.records.len())
 }
 
 #[cfg(test)]

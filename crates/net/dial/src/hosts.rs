@@ -1,37 +1,43 @@
-//! The file `/etc/hosts`, in which Go finds every line of a name or an address.
+//! Lookups in `/etc/hosts`. As in Go, every matching line counts, not just the first.
 
 use std::net::IpAddr;
 
-/// The text of the file.
-pub(crate) struct Hosts(String);
+/// The contents of `/etc/hosts`.
+pub(crate) struct HostsFile(String);
 
-impl Hosts {
-    /// Reads the file. A missing one is empty.
-    pub(crate) fn from_machine() -> Hosts {
+impl HostsFile {
+    /// Reads `/etc/hosts`, treating a missing file as empty.
+    // RENAME from_machine=from_system
+    pub(crate) fn from_machine() -> HostsFile {
         let bytes = std::fs::read("/etc/hosts").unwrap_or_default();
-        Hosts(String::from_utf8_lossy(&bytes).into_owned())
+        HostsFile(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Returns the names and aliases of an address.
     pub(crate) fn names(&self, address: IpAddr) -> Vec<String> {
-        let fitting = self.entries().filter(|(listed, _)| *listed == address);
-        fitting.map(|(_, name)| name.to_owned()).collect()
+        let matching_entries =
+            self.entries().filter(|(entry_address, _)| *entry_address == address);
+        matching_entries.map(|(_, name)| name.to_owned()).collect()
     }
 
     /// Returns the addresses of a name.
     pub(crate) fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let name = name.trim_end_matches('.');
-        let fits = |listed: &str| listed.trim_end_matches('.').eq_ignore_ascii_case(name);
-        self.entries().filter(|(_, listed)| fits(listed)).map(|(address, _)| address).collect()
+        let matches_name =
+            |entry_name: &str| entry_name.trim_end_matches('.').eq_ignore_ascii_case(name);
+        self.entries()
+            .filter(|(_, entry_name)| matches_name(entry_name))
+            .map(|(address, _)| address)
+            .collect()
     }
 
     fn entries(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        let lines = self.0.lines().filter_map(|line| {
+        let entries_by_line = self.0.lines().filter_map(|line| {
             let mut words = line.split('#').next()?.split_whitespace();
             let address = words.next()?.parse::<IpAddr>().ok()?.to_canonical();
             Some(words.map(move |name| (address, name)))
         });
-        lines.flatten()
+        entries_by_line.flatten()
     }
 }
 
@@ -40,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_and_alias_counts() {
+    fn hosts_file_lookup_includes_all_lines_and_aliases() {
         let text =
             "10.0.0.1 a.test a # b\n#10.0.0.1 c\n10.0.0.11 d A.test.\n\n::ffff:10.0.0.1\te\n";
-        let hosts = Hosts(text.to_owned());
-        let first = [10, 0, 0, 1].into();
-        assert_eq!(hosts.names(first), ["a.test", "a", "e"]);
-        assert_eq!(hosts.addresses("a.test"), [first, [10, 0, 0, 11].into()]);
+        let hosts = HostsFile(text.to_owned());
+        let address = [10, 0, 0, 1].into();
+        assert_eq!(hosts.names(address), ["a.test", "a", "e"]);
+        assert_eq!(hosts.addresses("a.test"), [address, [10, 0, 0, 11].into()]);
         assert!(hosts.addresses("b").is_empty());
     }
 }

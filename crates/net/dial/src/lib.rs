@@ -1,8 +1,11 @@
-//! The way from a name to a TCP connection, for every program (docs/design/go-runtime.md).
+//! Name resolution and outgoing TCP connections that behave like Go's (docs/design/go-runtime.md).
 //!
-//! - [`TcpDialer`] tries all addresses of a host.
-//! - [`resolve`] finds the addresses of a host, and [`dns`] its services and the names of an address.
-//! - [`Proxy`] is the HTTP proxy that the environment names for a server.
+//! All binaries connect through this crate. It knows nothing about TLS or the protocols that run
+//! over a connection.
+//!
+//! - [`TcpDialer`] tries all addresses of a host, and is the place to start reading.
+//! - [`resolve`] looks up the addresses of a host, and [`dns`] looks up SRV and PTR records.
+//! - [`Proxy`] is the HTTP proxy that environment variables select for a server.
 
 mod dialer;
 pub mod dns;

@@ -12,12 +12,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::dialer::TcpDialer;
 
-/// Maximum length of the response head to `CONNECT`.
-const HEAD_BYTES_MAX: usize = 16 << 10;
+/// Maximum length of the status line and headers in the response to `CONNECT`.
+const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// Address of a proxy, and the credentials for it.
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
+// RENAME Proxy=HttpProxy
 pub struct Proxy {
     /// Scheme of the proxy's URL, in lower case.
     scheme: String,
@@ -30,11 +31,12 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Returns the proxy for a server: that of `HTTPS_PROXY` for a `tunnel`, else of `HTTP_PROXY`.
+    /// Returns the proxy for a server, from `HTTPS_PROXY` if `uses_tunnel` and from `HTTP_PROXY`
+    /// otherwise. Returns `None` if the server should be contacted directly.
     ///
     /// Go's gRPC always uses a tunnel. Go's HTTP client uses one for servers with TLS.
-    pub fn from_environment(host: &str, port: u16, tunnel: bool) -> Option<Proxy> {
-        Proxy::from_variables((host, port), tunnel, |name| std::env::var(name).ok())
+    pub fn from_environment(host: &str, port: u16, uses_tunnel: bool) -> Option<Proxy> {
+        Proxy::from_variables(host, port, uses_tunnel, |name| std::env::var(name).ok())
     }
 
     /// Returns the proxy for a gRPC server. Like Go's gRPC, this ignores the scheme `https`.
@@ -50,7 +52,7 @@ impl Proxy {
     /// TLS, could expose the traffic or the proxy's password.
     ///
     /// # Errors
-    /// The proxy needs SOCKS or TLS.
+    /// Fails if the proxy requires SOCKS or TLS.
     pub fn check_supported(&self) -> io::Result<()> {
         let Proxy { scheme, host, port, .. } = self;
         if scheme == "https" || scheme.starts_with("socks") {
@@ -62,11 +64,11 @@ impl Proxy {
         Ok(())
     }
 
-    /// Connects to the proxy, and requests a tunnel to the server `tunnel_to`, if that is set.
+    /// Connects to the proxy and, if `tunnel_to` is set, requests a tunnel to that server.
     ///
     /// # Errors
-    /// The proxy cannot be reached, or refuses the tunnel. The kind is `Other`, because the error
-    /// says nothing about the server.
+    /// Fails if the proxy is unsupported, unreachable or refuses the tunnel. The kind is always
+    /// `Other`, because the error says nothing about the state of the server.
     pub async fn dial(
         &self,
         dialer: TcpDialer,
@@ -74,8 +76,9 @@ impl Proxy {
         deadline: Instant,
     ) -> io::Result<TcpStream> {
         self.check_supported()?;
+
         let Proxy { host, port, authorization, .. } = self;
-        let opening = async {
+        let connect_future = async {
             let mut socket = dialer.dial(host, *port, deadline).await?;
             if let Some(server) = tunnel_to {
                 let tunnel = open_tunnel(&mut socket, server, authorization.as_deref());
@@ -83,42 +86,47 @@ impl Proxy {
             }
             Ok(socket)
         };
-        opening.await.map_err(|error: io::Error| {
+        connect_future.await.map_err(|error: io::Error| {
             io::Error::other(format!("through the proxy {host}:{port}: {error}"))
         })
     }
 
     fn from_variables(
-        (host, port): (&str, u16),
-        tunnel: bool,
-        variable: impl Fn(&str) -> Option<String>,
+        host: &str,
+        port: u16,
+        uses_tunnel: bool,
+        read_variable: impl Fn(&str) -> Option<String>,
     ) -> Option<Proxy> {
-        let any = |names: [&str; 2]| {
-            names.iter().find_map(|name| variable(name).filter(|value| !value.is_empty()))
+        let first_non_empty = |names: [&str; 2]| {
+            names.iter().find_map(|name| read_variable(name).filter(|value| !value.is_empty()))
         };
         let names =
-            if tunnel { ["HTTPS_PROXY", "https_proxy"] } else { ["HTTP_PROXY", "http_proxy"] };
-        let proxy = Proxy::parse(&any(names)?)?;
-        let excluded = any(["NO_PROXY", "no_proxy"]).unwrap_or_default();
-        Some(proxy).filter(|_| !is_excluded(host, port, &excluded))
+            if uses_tunnel { ["HTTPS_PROXY", "https_proxy"] } else { ["HTTP_PROXY", "http_proxy"] };
+        let proxy = Proxy::parse(&first_non_empty(names)?)?;
+
+        let no_proxy = first_non_empty(["NO_PROXY", "no_proxy"]).unwrap_or_default();
+        if bypasses_proxy(host, port, &no_proxy) { None } else { Some(proxy) }
     }
 
     /// Parses a URL, which may lack `http://`.
     fn parse(text: &str) -> Option<Proxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let scheme = scheme.to_ascii_lowercase();
-        let (user, host_port, _) = split_authority(rest);
-        let usual = if scheme == "https" { 443 } else { 80 };
-        let (host, port) = host_and_port(host_port);
-        let port = port.map_or(Some(usual), |port| port.parse().ok())?;
-        let authorization = user.map(basic_authorization);
+        let (user_info, host_port, _) = split_authority(rest);
+        let default_port = if scheme == "https" { 443 } else { 80 };
+        let (host, port) = split_optional_port(host_port);
+        let port = port.map_or(Some(default_port), |port| port.parse().ok())?;
+        if host.is_empty() {
+            return None;
+        }
+
+        let authorization = user_info.map(basic_authorization);
         Some(Proxy { scheme, host: host.to_owned(), port, authorization })
-            .filter(|p| !p.host.is_empty())
     }
 }
 
 /// Splits `host`, `host:port`, `address` or `[address]:port`, and removes the brackets.
-fn host_and_port(text: &str) -> (&str, Option<&str>) {
+fn split_optional_port(text: &str) -> (&str, Option<&str>) {
     if let Some((host, rest)) = text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         return (host, rest.strip_prefix(':'));
     }
@@ -128,42 +136,50 @@ fn host_and_port(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Returns whether `NO_PROXY` excludes a server from the proxy. Go also excludes this machine.
-fn is_excluded(host: &str, port: u16, excluded: &str) -> bool {
+/// Returns whether `NO_PROXY` exempts a server from the proxy. As in Go, loopback is always exempt.
+fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.to_ascii_lowercase();
     let address: Option<IpAddr> = host.parse().ok();
     if host == "localhost" || address.is_some_and(|address| address.is_loopback()) {
         return true;
     }
-    excluded.split(',').any(|rule| {
+
+    no_proxy.split(',').any(|rule| {
         let rule = rule.trim().to_ascii_lowercase();
-        if let Some((network, bits)) = rule.split_once('/') {
-            let network = network.parse().ok().zip(bits.parse().ok());
-            return address
-                .zip(network)
-                .is_some_and(|(address, (n, bits))| is_in_network(address, n, bits));
+        if let Some((network, prefix_len)) = rule.split_once('/') {
+            return match (address, network.parse(), prefix_len.parse()) {
+                (Some(address), Ok(network), Ok(prefix_len)) => {
+                    is_in_network(address, network, prefix_len)
+                }
+                _ => false,
+            };
         }
-        let (name, only) = host_and_port(&rule);
-        if only.is_some_and(|only| only != port.to_string()) {
+
+        let (rule_host, rule_port) = split_optional_port(&rule);
+        if rule_port.is_some_and(|rule_port| rule_port != port.to_string()) {
             return false;
         }
-        match (address, name.parse::<IpAddr>()) {
+        match (address, rule_host.parse::<IpAddr>()) {
             _ if rule == "*" => true,
-            (Some(address), Ok(other)) => address == other,
-            (None, Err(_)) => is_in_domain(&host, name),
+            (Some(address), Ok(rule_address)) => address == rule_address,
+            (None, Err(_)) => is_in_domain(&host, rule_host),
             _ => false,
         }
     })
 }
 
-/// Returns whether an address has the first `bits` of `network`.
-fn is_in_network(address: IpAddr, network: IpAddr, bits: u32) -> bool {
-    let differ = |one: u128, other: u128, width: u32| {
-        bits <= width && (one ^ other).checked_shr(width - bits).unwrap_or(0) == 0
+/// Returns whether `address` and `network` agree in their first `prefix_len` bits.
+fn is_in_network(address: IpAddr, network: IpAddr, prefix_len: u32) -> bool {
+    let share_prefix = |address: u128, network: u128, width: u32| {
+        prefix_len <= width && (address ^ network).checked_shr(width - prefix_len).unwrap_or(0) == 0
     };
     match (address, network) {
-        (IpAddr::V4(a), IpAddr::V4(n)) => differ(a.to_bits().into(), n.to_bits().into(), 32),
-        (IpAddr::V6(a), IpAddr::V6(n)) => differ(a.to_bits(), n.to_bits(), 128),
+        (IpAddr::V4(address), IpAddr::V4(network)) => {
+            share_prefix(address.to_bits().into(), network.to_bits().into(), 32)
+        }
+        (IpAddr::V6(address), IpAddr::V6(network)) => {
+            share_prefix(address.to_bits(), network.to_bits(), 128)
+        }
         _ => false,
     }
 }
@@ -184,7 +200,7 @@ fn is_in_domain(host: &str, domain: &str) -> bool {
 /// Requests a tunnel to `authority` from the proxy at the other end of `socket`.
 ///
 /// # Errors
-/// The proxy refuses the tunnel, in the words of Go's HTTP client.
+/// Fails on an I/O error, or with the message of Go's HTTP client if the proxy refuses the tunnel.
 pub async fn open_tunnel<S>(
     socket: &mut S,
     authority: &str,
@@ -193,41 +209,43 @@ pub async fn open_tunnel<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut asked = format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n");
+    let mut request = format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n");
     if let Some(value) = authorization {
-        asked.push_str(&format!("Proxy-Authorization: {value}\r\n"));
+        request.push_str(&format!("Proxy-Authorization: {value}\r\n"));
     }
-    asked.push_str("\r\n");
-    socket.write_all(asked.as_bytes()).await?;
+    request.push_str("\r\n");
+    socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
-    let refused = |why: &str| io::Error::other(format!("proxyconnect tcp: {why}"));
+
+    let tunnel_error = |reason: &str| io::Error::other(format!("proxyconnect tcp: {reason}"));
     let mut head = Vec::new();
-    // Read single bytes, because the bytes behind the head belong to the tunnel.
+    // Read one byte at a time, because everything after the headers belongs to the tunnel.
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == HEAD_BYTES_MAX {
-            return Err(refused("the proxy's response is incomplete"));
+        if head.len() == RESPONSE_HEAD_BYTES_MAX {
+            return Err(tunnel_error("the proxy's response is incomplete"));
         }
         head.push(socket.read_u8().await?);
     }
+
     let head = String::from_utf8_lossy(&head).into_owned();
-    let line = head.lines().next().unwrap_or_default();
-    let (version, status) = line.split_once(' ').unwrap_or((line, ""));
+    let status_line = head.lines().next().unwrap_or_default();
+    let (version, status) = status_line.split_once(' ').unwrap_or((status_line, ""));
     if version.starts_with("HTTP/1.") && status.split(' ').next() == Some("200") {
         return Ok(());
     }
-    Err(refused(status))
+    Err(tunnel_error(status))
 }
 
-/// Returns the value of `Proxy-Authorization` for the `user:password` of a URL. A user without a
-/// colon has an empty password.
-pub fn basic_authorization(user: &str) -> String {
-    let (name, password) = user.split_once(':').unwrap_or((user, ""));
-    let pair = format!("{}:{}", unescaped(name), unescaped(password));
-    format!("Basic {}", base64::encode(pair.as_bytes()))
+/// Returns the `Proxy-Authorization` value for the `user:password` part of a URL. If there is no
+/// colon, the password is empty.
+pub fn basic_authorization(user_info: &str) -> String {
+    let (name, password) = user_info.split_once(':').unwrap_or((user_info, ""));
+    let credentials = format!("{}:{}", percent_decode(name), percent_decode(password));
+    format!("Basic {}", base64::encode(credentials.as_bytes()))
 }
 
 /// Decodes `%xx` in a user's name or password.
-fn unescaped(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
@@ -236,37 +254,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environment_names_the_proxy() {
-        let of = |https: &str, lower: &str, host: &str| {
-            Proxy::from_variables((host, 2379), true, |name| match name {
-                "HTTPS_PROXY" => Some(https.to_owned()),
-                "https_proxy" => Some(lower.to_owned()),
+    fn proxy_is_selected_from_environment_variables() {
+        let select_proxy = |uppercase_value: &str, lowercase_value: &str, host: &str| {
+            Proxy::from_variables(host, 2379, true, |name| match name {
+                "HTTPS_PROXY" => Some(uppercase_value.to_owned()),
+                "https_proxy" => Some(lowercase_value.to_owned()),
                 "NO_PROXY" => Some("10.0.0.0/8".to_owned()),
                 _ => None,
             })
         };
-        let proxy = |host: &str, port, authorization: Option<&str>| {
+        let http_proxy = |host: &str, port, authorization: Option<&str>| {
             let authorization = authorization.map(str::to_owned);
             Some(Proxy { scheme: "http".to_owned(), host: host.to_owned(), port, authorization })
         };
-        assert_eq!(of("http://p:3128", "q:1", "a.b"), proxy("p", 3128, None));
-        assert_eq!(of("", "q:1", "a.b"), proxy("q", 1, None));
-        assert_eq!(of("http://me:se%63ret@[::1]/x", "", "a"), {
-            proxy("::1", 80, Some("Basic bWU6c2VjcmV0"))
+
+        assert_eq!(select_proxy("http://p:3128", "q:1", "a.b"), http_proxy("p", 3128, None));
+        assert_eq!(select_proxy("", "q:1", "a.b"), http_proxy("q", 1, None));
+        assert_eq!(select_proxy("http://me:se%63ret@[::1]/x", "", "a"), {
+            http_proxy("::1", 80, Some("Basic bWU6c2VjcmV0"))
         });
+
         for url in ["socks5://p:1080", "https://me:secret@p"] {
-            let proxy = of(url, "", "a.b").expect("the proxy is not bypassed");
+            let proxy = select_proxy(url, "", "a.b").expect("the proxy is not bypassed");
             proxy.check_supported().expect_err(url);
         }
-        for (https, host) in [("", "a"), ("p:x", "a"), ("http://", "a"), ("p:1", "10.1.2.3")] {
-            assert_eq!(of(https, "", host), None, "{https:?} {host}");
+
+        for (uppercase_value, host) in
+            [("", "a"), ("p:x", "a"), ("http://", "a"), ("p:1", "10.1.2.3")]
+        {
+            assert_eq!(select_proxy(uppercase_value, "", host), None, "{uppercase_value:?} {host}");
         }
     }
 
     /// The rules that Go's `httpproxy.Config` documents.
     #[test]
-    fn some_servers_are_asked_directly() {
-        for (rules, host, direct) in [
+    fn no_proxy_rules_match_domains_addresses_and_networks() {
+        for (rules, host, expects_bypass) in [
             ("", "localhost", true),
             ("", "127.8.8.8", true),
             ("", "::1", true),
@@ -290,7 +313,7 @@ mod tests {
             ("[2001:db8::5]:2379", "2001:db8::5", true),
             (",", "a", false),
         ] {
-            assert_eq!(is_excluded(host, 2379, rules), direct, "{rules:?} {host}");
+            assert_eq!(bypasses_proxy(host, 2379, rules), expects_bypass, "{rules:?} {host}");
         }
     }
 }

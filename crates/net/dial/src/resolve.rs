@@ -9,19 +9,21 @@ use mainstay_types::url::split_host_port;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::hosts::Hosts;
+use crate::hosts::HostsFile;
 
 /// Result of a lookup; `None` while it runs.
-type Outcome = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
+type LookupState = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
 
 /// Lookups in progress, by host. A lookup cannot be cancelled, and takes many seconds while no name
-/// server answers. Without sharing, each attempt to connect would leave a thread behind.
-static RUNNING: Mutex<BTreeMap<String, watch::Receiver<Outcome>>> = Mutex::new(BTreeMap::new());
+/// server responds. If lookups were not shared, each connection attempt would tie up a thread.
+static PENDING_LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> =
+    Mutex::new(BTreeMap::new());
 
 /// Splits `host:port` or `[host]:port`.
 ///
 /// # Errors
-/// The text has another form.
+/// Returns `InvalidInput` if `address` has any other form.
+// RENAME host_and_port=parse_host_and_port
 pub fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
     let parts = split_host_port(address).and_then(|(host, port)| Some((host, port.parse().ok()?)));
     parts.ok_or_else(|| {
@@ -29,85 +31,101 @@ pub fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
     })
 }
 
-/// Returns the addresses of a host, the preferred one first; at least one. The empty host is
-/// 0.0.0.0. An IPv6 address has no brackets, and may have a zone behind `%` or a URL's `%25`.
+/// Returns the addresses of `host` in order of preference. The list is never empty.
+///
+/// An empty host means 0.0.0.0. An IPv6 address must not have brackets, and may have a zone after
+/// `%` or its URL encoding `%25`.
 ///
 /// # Errors
-/// The host is unknown, in Go's words.
+/// Fails with Go's error message if the host cannot be resolved.
 pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    if let Some(address) = literal(host) {
+    if let Some(address) = parse_ip_literal(host) {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let mut lookup = join_lookup(host)?;
+
+    let mut lookup = join_or_start_lookup(host)?;
     let outcome = lookup.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
-    let mut found = outcome.expect("it was waited for").map_err(io::Error::other)?;
-    found.iter_mut().for_each(|address| address.set_port(port));
-    Ok(found)
+    let mut addresses = outcome.expect("the lookup has finished").map_err(io::Error::other)?;
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    Ok(addresses)
 }
 
 /// Like [`resolve`], but blocks the thread.
 ///
 /// # Errors
-/// As for [`resolve`].
+/// Fails under the same conditions as [`resolve`].
 pub fn resolve_blocking(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    if let Some(address) = literal(host) {
+    if let Some(address) = parse_ip_literal(host) {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
+
     let name = match host.split_once("%25") {
         Some((address, zone)) if !zone.is_empty() => format!("{address}%{zone}"),
         _ => host.to_owned(),
     };
-    let (mut found, why) = match (name.as_str(), port).to_socket_addrs() {
-        Ok(found) => (Vec::from_iter(found), NO_SUCH_HOST.to_owned()),
-        Err(error) => (Vec::new(), go_text(&error)),
+    let (mut addresses, failure_reason) = match (name.as_str(), port).to_socket_addrs() {
+        Ok(addresses) => (Vec::from_iter(addresses), NO_SUCH_HOST.to_owned()),
+        Err(error) => (Vec::new(), to_go_error_message(&error)),
     };
-    // The C library stops at the first line of a name, unless `/etc/host.conf` says `multi on`.
-    // Images rarely have that file. A response from another source than `/etc/hosts` stays as it
-    // is.
-    let listed = Hosts::from_machine().addresses(host);
-    if found.iter().all(|address| listed.contains(&address.ip())) {
-        for address in listed.into_iter().map(|address| SocketAddr::new(address, port)) {
-            if !found.contains(&address) {
-                found.push(address);
+
+    // The C library stops at the first matching line of `/etc/hosts`, unless `/etc/host.conf` has
+    // `multi on`, and container images rarely include that file. Add the remaining lines, except if
+    // the addresses came from another source.
+    let hosts_file_addresses = HostsFile::from_machine().addresses(host);
+    if addresses.iter().all(|address| hosts_file_addresses.contains(&address.ip())) {
+        for address in
+            hosts_file_addresses.into_iter().map(|address| SocketAddr::new(address, port))
+        {
+            if !addresses.contains(&address) {
+                addresses.push(address);
             }
         }
     }
-    if found.is_empty() {
-        Err(io::Error::other(format!("lookup {host}: {why}")))
+
+    if addresses.is_empty() {
+        Err(io::Error::other(format!("lookup {host}: {failure_reason}")))
     } else {
-        Ok(found)
+        Ok(addresses)
     }
 }
 
 const NO_SUCH_HOST: &str = "no such host";
 
-fn literal(host: &str) -> Option<IpAddr> {
+fn parse_ip_literal(host: &str) -> Option<IpAddr> {
     if host.is_empty() { Some(Ipv4Addr::UNSPECIFIED.into()) } else { host.parse().ok() }
 }
 
-/// Returns the running lookup of a host, or starts one. Its thread is not of tokio's pool, for
-/// which the end of a runtime waits.
-fn join_lookup(host: &str) -> io::Result<watch::Receiver<Outcome>> {
-    let mut running = RUNNING.lock();
-    if let Some(lookup) = running.get(host) {
+/// Subscribes to the pending lookup of `host`, or starts one. It runs on its own thread because
+/// tokio waits for its blocking pool when the runtime shuts down.
+fn join_or_start_lookup(host: &str) -> io::Result<watch::Receiver<LookupState>> {
+    let mut pending_lookups = PENDING_LOOKUPS.lock();
+    if let Some(lookup) = pending_lookups.get(host) {
         return Ok(lookup.clone());
     }
-    let (done, lookup) = watch::channel(None);
+
+    let (result_sender, lookup) = watch::channel(None);
     let name = host.to_owned();
     std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
-        let found = resolve_blocking(&name, 0).map_err(Arc::new);
-        RUNNING.lock().remove(&name);
-        done.send_replace(Some(found));
+        let result = resolve_blocking(&name, 0).map_err(Arc::new);
+        PENDING_LOOKUPS.lock().remove(&name);
+        result_sender.send_replace(Some(result));
     })?;
-    running.insert(host.to_owned(), lookup.clone());
+    pending_lookups.insert(host.to_owned(), lookup.clone());
     Ok(lookup)
 }
 
-/// Replaces the C library's text for an unknown name by Go's, which etcd's users know.
-fn go_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    let unknown = ["Name or service not known", "No address associated with hostname"];
-    if unknown.iter().any(|words| text.ends_with(words)) { NO_SUCH_HOST.to_owned() } else { text }
+/// Replaces the C library's message for an unknown host with Go's, which etcd users recognize.
+fn to_go_error_message(error: &io::Error) -> String {
+    let message = error.to_string();
+    let unknown_host_messages =
+        ["Name or service not known", "No address associated with hostname"];
+    if unknown_host_messages.iter().any(|suffix| message.ends_with(suffix)) {
+        NO_SUCH_HOST.to_owned()
+    } else {
+        message
+    }
 }
 
 #[cfg(test)]
@@ -115,28 +133,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn hosts_have_the_forms_that_go_accepts() {
-        for (text, first) in [
+    async fn resolve_accepts_empty_host_and_ipv6_zones() {
+        for (address, expected) in [
             (":1", "0.0.0.0:1"),
             ("[::1]:2", "[::1]:2"),
             ("[fe80::1%lo]:3", "[fe80::1%1]:3"),
             ("[fe80::1%25lo]:4", "[fe80::1%1]:4"),
         ] {
-            let (host, port) = host_and_port(text).expect(text);
-            assert_eq!(resolve(host, port).await.expect(text)[0].to_string(), first);
+            let (host, port) = host_and_port(address).expect(address);
+            assert_eq!(resolve(host, port).await.expect(address)[0].to_string(), expected);
         }
     }
 
     #[tokio::test]
-    async fn callers_share_a_lookup_in_progress() {
-        let (done, lookup) = watch::channel(None);
-        RUNNING.lock().insert("slow.invalid".to_owned(), lookup);
-        let answer = async { done.send_replace(Some(Ok(vec![([10, 0, 0, 1], 0).into()]))) };
-        let (one, two, _) =
-            tokio::join!(resolve("slow.invalid", 1), resolve("slow.invalid", 2), answer);
-        assert_eq!(one.expect("an address"), [([10, 0, 0, 1], 1).into()]);
-        assert_eq!(two.expect("an address"), [([10, 0, 0, 1], 2).into()]);
-        resolve("localhost", 1).await.expect("this machine");
-        assert!(!RUNNING.lock().contains_key("localhost"), "a result is not kept");
+    async fn concurrent_resolves_share_pending_lookup() {
+        let (result_sender, lookup) = watch::channel(None);
+        PENDING_LOOKUPS.lock().insert("slow.invalid".to_owned(), lookup);
+        let finish_lookup =
+            async { result_sender.send_replace(Some(Ok(vec![([10, 0, 0, 1], 0).into()]))) };
+        let (first_result, second_result, _) =
+            tokio::join!(resolve("slow.invalid", 1), resolve("slow.invalid", 2), finish_lookup);
+        assert_eq!(first_result.expect("valid address"), [([10, 0, 0, 1], 1).into()]);
+        assert_eq!(second_result.expect("valid address"), [([10, 0, 0, 1], 2).into()]);
+
+        resolve("localhost", 1).await.expect("localhost resolves");
+        assert!(!PENDING_LOOKUPS.lock().contains_key("localhost"), "results are not cached");
     }
 }

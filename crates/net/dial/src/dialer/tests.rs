@@ -1,94 +1,112 @@
-//! Tests with addresses on loopback that accept, refuse, or stay silent.
+//! Dialer tests against loopback addresses that accept, refuse or ignore connections.
 
 use tokio::net::TcpListener;
 
 use super::*;
 
-/// Timeout for tests that hang. No test waits for it to pass.
+/// Only expires if a test hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Returns a bound socket, whose address refuses connections.
-fn refusing() -> (TcpSocket, SocketAddr) {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
-    let address = socket.local_addr().expect("bound");
+/// Binds a socket without listening, so that its address refuses connections.
+fn bind_without_listening() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().expect("create socket");
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bind to a free port");
+    let address = socket.local_addr().expect("socket is bound");
     (socket, address)
 }
 
-fn accepting(queue: u32) -> (TcpListener, SocketAddr) {
-    let (socket, address) = refusing();
-    (socket.listen(queue).expect("it listens"), address)
+fn start_listener(backlog: u32) -> (TcpListener, SocketAddr) {
+    let (socket, address) = bind_without_listening();
+    (socket.listen(backlog).expect("listen on socket"), address)
 }
 
 /// Returns an address that drops packets, because its accept queue is full.
-async fn silent() -> (impl Sized, SocketAddr) {
-    let (listener, address) = accepting(0);
-    let queued = TcpStream::connect(address).await.expect("room for one");
-    ((listener, queued), address)
+async fn start_unresponsive_listener() -> (impl Sized, SocketAddr) {
+    let (listener, address) = start_listener(0);
+    let queued_connection =
+        TcpStream::connect(address).await.expect("the backlog holds one connection");
+    ((listener, queued_connection), address)
 }
 
 #[tokio::test]
-async fn silent_and_refusing_addresses_give_way_to_the_next() {
-    let first = silent().await;
-    let second = refusing();
-    let third = silent().await;
-    let (_listener, live) = accepting(8);
+async fn dialer_skips_unresponsive_and_refusing_addresses() {
+    let (_first_listener, first_address) = start_unresponsive_listener().await;
+    let (_socket, second_address) = bind_without_listening();
+    let (_third_listener, third_address) = start_unresponsive_listener().await;
+    let (_listener, live_address) = start_listener(8);
+
     let dialer = TcpDialer::default();
     let deadline = deadline_after(HANG_TIMEOUT);
-    let socket = dialer.race(vec![first.1, second.1, third.1, live], deadline).await;
-    let socket = socket.expect("the last address");
-    assert_eq!(socket.peer_addr().expect("connected"), live);
-    assert!(socket.nodelay().expect("an option"));
+    let addresses = vec![first_address, second_address, third_address, live_address];
+    let socket =
+        dialer.race_connections(addresses, deadline).await.expect("the last address accepts");
+
+    assert_eq!(socket.peer_addr().expect("socket is connected"), live_address);
+    assert!(socket.nodelay().expect("read TCP_NODELAY"));
     assert_eq!(sockopt::socket_keepalive(&socket), Ok(true));
     assert_eq!(sockopt::tcp_keepidle(&socket), Ok(TCP_KEEPALIVE));
     assert_eq!(sockopt::tcp_keepintvl(&socket), Ok(TCP_KEEPALIVE));
 }
 
 #[tokio::test]
-async fn the_error_names_every_address_and_silence_is_no_refusal() {
-    let (_closed, closed) = refusing();
-    let (_full, silent) = silent().await;
+async fn dial_error_lists_all_addresses_and_prefers_timeout_kind() {
+    let (_socket, closed_address) = bind_without_listening();
+    let (_listener, unresponsive_address) = start_unresponsive_listener().await;
     let dialer = TcpDialer::default();
-    let refused = dialer.race(vec![closed], deadline_after(HANG_TIMEOUT)).await.expect_err("none");
-    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-    assert_eq!(refused.to_string(), format!("dial tcp {closed}: connect: connection refused"));
-    let expected = format!("{refused}, dial tcp {silent}: i/o timeout");
-    // On a busy machine the time may pass before the second attempt begins.
-    let mut patience = Duration::from_millis(50);
+
+    let refusal_error = dialer
+        .race_connections(vec![closed_address], deadline_after(HANG_TIMEOUT))
+        .await
+        .expect_err("no address accepts");
+    assert_eq!(refusal_error.kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        refusal_error.to_string(),
+        format!("dial tcp {closed_address}: connect: connection refused")
+    );
+
+    let expected = format!("{refusal_error}, dial tcp {unresponsive_address}: i/o timeout");
+    // On a busy machine, the timeout may expire before the second attempt starts.
+    let mut timeout = Duration::from_millis(50);
     loop {
-        let error = dialer.race(vec![closed, silent], deadline_after(patience)).await;
-        let error = error.expect_err("none");
+        let result = dialer
+            .race_connections(vec![closed_address, unresponsive_address], deadline_after(timeout))
+            .await;
+        let error = result.expect_err("no address accepts");
         if error.to_string() == expected {
-            return assert_eq!(error.kind(), ErrorKind::TimedOut);
+            assert_eq!(error.kind(), ErrorKind::TimedOut);
+            return;
         }
-        patience *= 2;
-        assert!(patience < HANG_TIMEOUT, "{error}");
+        timeout *= 2;
+        assert!(timeout < HANG_TIMEOUT, "{error}");
     }
 }
 
 #[tokio::test]
-async fn unspecified_hosts_are_this_machine() {
-    let (_listener, live) = accepting(8);
+async fn dial_to_unspecified_host_connects_to_loopback() {
+    let (_listener, live_address) = start_listener(8);
     for host in ["", "0.0.0.0", "::", "localhost"] {
         let dialer = TcpDialer::default();
         let deadline = deadline_after(HANG_TIMEOUT);
-        let socket = dialer.dial(host, live.port(), deadline).await.expect(host);
-        assert_eq!(socket.peer_addr().expect("connected"), live);
+        let socket = dialer.dial(host, live_address.port(), deadline).await.expect(host);
+        assert_eq!(socket.peer_addr().expect("socket is connected"), live_address);
     }
 }
 
 #[tokio::test]
-async fn a_socket_that_reached_itself_is_refused_and_frees_its_port() {
-    let (socket, address) = refusing();
-    let socket = socket.connect(address).await.expect("both ends open at once");
-    let error = refuse_itself(socket).expect_err("no server");
+async fn self_connected_socket_is_rejected_and_frees_port() {
+    let (socket, address) = bind_without_listening();
+    let socket = socket.connect(address).await.expect("socket connects to itself");
+    let error = reject_self_connection(socket).expect_err("self-connection is rejected");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
-    TcpListener::bind(address).await.expect("the server starts");
+    TcpListener::bind(address).await.expect("port is free again");
 }
 
 #[test]
-fn families_take_turns() {
-    let parse = |text: &str| text.split(' ').map(|one| one.parse().expect(one)).collect::<Vec<_>>();
-    let ordered = alternate_families(parse("[::1]:1 [::2]:1 [::3]:1 10.0.0.1:1 10.0.0.2:1"));
-    assert_eq!(ordered, parse("[::1]:1 10.0.0.1:1 [::2]:1 10.0.0.2:1 [::3]:1"));
+fn alternate_families_interleaves_ipv6_and_ipv4() {
+    let parse_addresses = |text: &str| {
+        text.split(' ').map(|address| address.parse().expect(address)).collect::<Vec<_>>()
+    };
+    let addresses =
+        alternate_families(parse_addresses("[::1]:1 [::2]:1 [::3]:1 10.0.0.1:1 10.0.0.2:1"));
+    assert_eq!(addresses, parse_addresses("[::1]:1 10.0.0.1:1 [::2]:1 10.0.0.2:1 [::3]:1"));
 }
