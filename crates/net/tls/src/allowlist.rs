@@ -13,11 +13,13 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::crl::RevocationList;
 
-/// Names of which a certificate must have one. Without any names, every verified certificate is
-/// accepted.
+/// The names that are allowed to connect. A certificate must have at least one of them. An empty
+/// list accepts every verified certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME AllowList=CertificateAllowList
 pub struct AllowList {
     /// Common names, compared exactly.
+    // RENAME names=common_names
     pub names: Vec<String>,
     /// Hosts and IP addresses for which the certificate must be valid.
     pub hosts: Vec<String>,
@@ -29,7 +31,7 @@ impl AllowList {
         self.names.is_empty() && self.hosts.is_empty()
     }
 
-    fn admits(&self, cert: &Certificate) -> bool {
+    fn allows(&self, cert: &Certificate) -> bool {
         if !self.names.is_empty() {
             return cert.common_name().is_some_and(|name| self.names.contains(&name));
         }
@@ -40,15 +42,17 @@ impl AllowList {
         if self.allows_all() {
             return Ok(());
         }
-        let cert = Certificate::read(cert).map_err(|why| refuse(why.to_string()))?;
-        if self.admits(&cert) {
+
+        let cert = Certificate::read(cert).map_err(|error| refuse(error.to_string()))?;
+        if self.allows(&cert) {
             return Ok(());
         }
-        let wanted = if self.names.is_empty() { &self.hosts } else { &self.names };
-        let wanted = wanted.join(", ");
-        // The text begins with etcd's message.
+
+        let allowed_names = if self.names.is_empty() { &self.hosts } else { &self.names };
+        let name_list = allowed_names.join(", ");
+        // The part before the colon matches etcd's message.
         Err(refuse(format!(
-            "client certificate authentication failed: certificate {cert} has none of the allowed names {wanted}"
+            "client certificate authentication failed: certificate {cert} has none of the allowed names {name_list}"
         )))
     }
 }
@@ -60,12 +64,12 @@ pub fn common_name(cert: &CertificateDer<'_>) -> Option<String> {
 
 /// Accepts the client certificates that `inner` accepts and the allow list contains.
 #[derive(Debug)]
-pub(super) struct AllowedClients {
-    pub(super) allowed: AllowList,
+pub(super) struct AllowListClientVerifier {
+    pub(super) allowlist: AllowList,
     pub(super) inner: ClientVerifier,
 }
 
-impl ClientCertVerifier for AllowedClients {
+impl ClientCertVerifier for AllowListClientVerifier {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }
@@ -84,27 +88,27 @@ impl ClientCertVerifier for AllowedClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        self.allowed.check(end_entity)?;
-        Ok(verified)
+        let verification = self.inner.verify_client_cert(end_entity, intermediates, now)?;
+        self.allowlist.check(end_entity)?;
+        Ok(verification)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
+        self.inner.verify_tls12_signature(message, cert, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
+        self.inner.verify_tls13_signature(message, cert, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -115,13 +119,13 @@ impl ClientCertVerifier for AllowedClients {
 /// Accepts the server certificates that `inner` accepts and the allow list contains, unless they
 /// are revoked.
 #[derive(Debug)]
-pub(super) struct AllowedServers {
-    pub(super) allowed: AllowList,
-    pub(super) revoked: Option<Arc<RevocationList>>,
+pub(super) struct AllowListServerVerifier {
+    pub(super) allowlist: AllowList,
+    pub(super) crl: Option<Arc<RevocationList>>,
     pub(super) inner: Arc<ServerVerifier>,
 }
 
-impl ServerCertVerifier for AllowedServers {
+impl ServerCertVerifier for AllowListServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -130,37 +134,38 @@ impl ServerCertVerifier for AllowedServers {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.inner.verify_server_cert(
+        let verification = self.inner.verify_server_cert(
             end_entity,
             intermediates,
             server_name,
             ocsp_response,
             now,
         )?;
-        self.allowed.check(end_entity)?;
-        if let Some(revoked) = &self.revoked {
-            let shown: Vec<_> = [end_entity].into_iter().chain(intermediates).collect();
-            revoked.check(&shown).map_err(|why| refuse(why.to_string()))?;
+
+        self.allowlist.check(end_entity)?;
+        if let Some(crl) = &self.crl {
+            let chain: Vec<_> = [end_entity].into_iter().chain(intermediates).collect();
+            crl.check(&chain).map_err(|error| refuse(error.to_string()))?;
         }
-        Ok(verified)
+        Ok(verification)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
+        self.inner.verify_tls12_signature(message, cert, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
+        self.inner.verify_tls13_signature(message, cert, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -7,44 +7,45 @@ use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
 
 use super::crl::RevocationList;
-use super::{HotReload, RevocationGuard, TlsError, TlsSettings, load};
+use super::{ReloadableConfig, RevocationGuard, TlsError, TlsSettings, load};
 
 /// Client side of TLS. Files are reloaded when they change.
 pub struct ClientTls {
-    config: HotReload<ClientConfig>,
-    revoked: Option<Arc<RevocationList>>,
+    config: ReloadableConfig<ClientConfig>,
+    crl: Option<Arc<RevocationList>>,
     server_name: Option<String>,
 }
 
 impl ClientTls {
-    /// Loads the files. The member presents the certificate of `files`. Trusted are servers that
-    /// `trusted_ca_file` has signed and `allowed` accepts. Without a `trusted_ca_file`, the
-    /// CAs of the system are trusted. Certificates in `crl_file` are refused.
+    /// Loads the files in `settings`. A server is trusted if its certificate is signed by a CA in
+    /// `trusted_ca_file`, accepted by `allowlist` and not listed in `crl_file`. Without a
+    /// `trusted_ca_file`, the system's CAs are used.
     ///
     /// # Errors
-    /// The flag whose file is invalid, and the reason.
-    pub fn load(files: TlsSettings) -> Result<ClientTls, TlsError> {
-        ClientTls::load_with(files, false)
+    /// Fails if a file or setting is invalid. The error names the flag.
+    pub fn load(settings: TlsSettings) -> Result<ClientTls, TlsError> {
+        ClientTls::load_with(settings, false)
     }
 
     /// Loads the files for `--peer-auto-tls`, where every server is trusted.
     ///
     /// # Errors
-    /// As for [`ClientTls::load`].
-    pub fn load_trusting_any_server(files: TlsSettings) -> Result<ClientTls, TlsError> {
-        ClientTls::load_with(files, true)
+    /// Fails under the same conditions as [`ClientTls::load`].
+    pub fn load_trusting_any_server(settings: TlsSettings) -> Result<ClientTls, TlsError> {
+        ClientTls::load_with(settings, true)
     }
 
-    fn load_with(files: TlsSettings, trust_any_server: bool) -> Result<ClientTls, TlsError> {
-        let revoked = files.load_crl()?;
-        let known = revoked.clone();
-        let make =
-            move |files: &TlsSettings| load::client_config(files, trust_any_server, known.clone());
-        let config = HotReload::load(files, Box::new(make))?;
-        Ok(ClientTls { config, revoked, server_name: None })
+    fn load_with(settings: TlsSettings, trust_any_server: bool) -> Result<ClientTls, TlsError> {
+        let crl = settings.load_crl()?;
+        let verifier_crl = crl.clone();
+        let build_config = move |settings: &TlsSettings| {
+            load::client_config(settings, trust_any_server, verifier_crl.clone())
+        };
+        let config = ReloadableConfig::load(settings, Box::new(build_config))?;
+        Ok(ClientTls { config, crl, server_name: None })
     }
 
-    /// Requires `server_name`, if given, in the certificates of all servers instead of their hosts.
+    /// Verifies server certificates against `server_name`, if given, instead of the dialed host.
     #[must_use]
     pub fn with_server_name(self, server_name: Option<String>) -> ClientTls {
         ClientTls { server_name, ..self }
@@ -57,29 +58,29 @@ impl ClientTls {
 
     /// Reloads changed files. Must be called about every second, on a thread that may block.
     pub fn reload_if_changed(&self) {
-        if let Some(revoked) = &self.revoked {
-            revoked.reload_if_changed();
+        if let Some(crl) = &self.crl {
+            crl.reload_if_changed();
         }
         self.config.reload_if_changed();
     }
 
-    /// Registers a connection after its handshake. `shown` are the certificates of the server. The
+    /// Registers a connection after its handshake. `chain` holds the server's certificates. The
     /// connection must be run by [`run_until_revoked`](super::run_until_revoked).
     ///
     /// # Errors
-    /// One of the certificates is revoked.
+    /// Fails if one of the certificates is revoked or malformed.
     pub fn register_connection(
         &self,
-        shown: Option<&[CertificateDer<'static>]>,
+        chain: Option<&[CertificateDer<'static>]>,
     ) -> io::Result<Option<RevocationGuard>> {
-        let Some((revoked, shown)) = self.revoked.as_ref().zip(shown) else { return Ok(None) };
-        revoked.register_connection(shown).map(Some).map_err(io::Error::other)
+        let Some((crl, chain)) = self.crl.as_ref().zip(chain) else { return Ok(None) };
+        crl.register_connection(chain).map(Some).map_err(io::Error::other)
     }
 
     /// Returns the name that the certificate of `host` must contain.
     ///
     /// # Errors
-    /// The name cannot be in a certificate.
+    /// Fails if the name is neither a valid DNS name nor an IP address.
     pub fn server_name(&self, host: &str) -> io::Result<ServerName<'static>> {
         let name = self.server_name.as_deref().unwrap_or(host);
         ServerName::try_from(name.to_owned()).map_err(io::Error::other)

@@ -1,10 +1,10 @@
 //! Revocation lists: `--peer-crl-file` and `--client-crl-file`.
 //!
 //! As in etcd, a serial number in the file revokes certificates of every issuer, and the whole
-//! chain is checked. Beyond etcd:
+//! chain is checked. Unlike in etcd:
 //!
 //! - The file may contain several lists as PEM.
-//! - If the file becomes invalid, the last valid lists stay in force.
+//! - If the file becomes invalid, the last valid lists remain in effect.
 //! - An open connection is closed within two seconds after its certificate is revoked.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,70 +33,71 @@ pub(super) struct RevocationList {
     /// Locked during a reload.
     file: Mutex<ReloadedFiles>,
     /// Never locked while a file is read, because shards and the peer thread take this lock.
-    state: Mutex<State>,
+    state: Mutex<RevocationState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct RevocationState {
     serials: BTreeSet<Vec<u8>>,
-    /// Open connections, by a running number.
+    /// Open connections, keyed by a sequential ID.
     connections: BTreeMap<u64, OpenConnection>,
-    next: u64,
+    next_connection_id: u64,
 }
 
 /// An open connection: the serial numbers of its certificates, and the handle that closes it.
 #[derive(Debug)]
 struct OpenConnection {
     serials: Vec<Vec<u8>>,
-    cancel: Arc<CancelFlag>,
+    cancel_flag: Arc<CancelFlag>,
 }
 
 #[derive(Debug, Default)]
 struct CancelFlag {
-    cancelled: AtomicBool,
+    is_cancelled: AtomicBool,
     waker: Mutex<Option<Waker>>,
 }
 
 impl CancelFlag {
     fn cancel(&self) {
-        self.cancelled.store(true, Ordering::Release);
+        self.is_cancelled.store(true, Ordering::Release);
         if let Some(waker) = self.waker.lock().take() {
             waker.wake();
         }
     }
 }
 
-/// Registration of a connection, until dropped. If the connection runs in [`run_until_revoked`], it
-/// ends when its certificate is revoked.
+/// Keeps a connection registered for revocation checks until dropped. Pass it to
+/// [`run_until_revoked`] to close the connection when one of its certificates is revoked.
 #[derive(Debug)]
 pub struct RevocationGuard {
-    number: u64,
-    revoked: Arc<RevocationList>,
-    cancel: Arc<CancelFlag>,
+    connection_id: u64,
+    crl: Arc<RevocationList>,
+    cancel_flag: Arc<CancelFlag>,
 }
 
 impl Drop for RevocationGuard {
     fn drop(&mut self) {
-        self.revoked.state.lock().connections.remove(&self.number);
+        self.crl.state.lock().connections.remove(&self.connection_id);
     }
 }
 
-/// Runs a connection to its end. Returns `None` if its certificate was revoked before. Must be
+/// Runs `connection` to completion, or returns `None` if its certificate is revoked first. Must be
 /// called in the connection's own task.
 pub async fn run_until_revoked<T>(
-    let_in: Option<&RevocationGuard>,
+    guard: Option<&RevocationGuard>,
     connection: impl Future<Output = T>,
 ) -> Option<T> {
-    let Some(RevocationGuard { cancel: cut, .. }) = let_in else { return Some(connection.await) };
+    let Some(RevocationGuard { cancel_flag, .. }) = guard else { return Some(connection.await) };
+
     let mut connection = pin!(connection);
-    let mut known = false;
+    let mut is_waker_registered = false;
     poll_fn(|cx| {
-        if !known {
-            // Registers the waker once, because a task has only one. Later polls check a flag.
-            known = true;
-            *cut.waker.lock() = Some(cx.waker().clone());
+        if !is_waker_registered {
+            // A task has only one waker, so register it once. Later polls only check the flag.
+            is_waker_registered = true;
+            *cancel_flag.waker.lock() = Some(cx.waker().clone());
         }
-        if cut.cancelled.load(Ordering::Acquire) {
+        if cancel_flag.is_cancelled.load(Ordering::Acquire) {
             return Poll::Ready(None);
         }
         connection.as_mut().poll(cx).map(Some)
@@ -108,17 +109,19 @@ impl RevocationList {
     /// Loads the file of `side` (`client` or `peer`).
     ///
     /// # Errors
-    /// The reason why the file is invalid.
+    /// Fails if the file is unreadable or invalid.
     pub(super) fn load(
         side: &'static str,
         path: &Path,
         expiry: &Arc<Expiry>,
     ) -> Result<Arc<RevocationList>, CrlError> {
         let file = Mutex::new(ReloadedFiles::new([path]));
-        let CrlFile { serials, validity: term } = CrlFile::read(path)?;
+        let CrlFile { serials, validity } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
-        expiry.update(side, TlsMaterial::Revocations, path, term);
-        let state = State { serials, connections: BTreeMap::new(), next: 0 };
+        expiry.update(side, TlsMaterial::Revocations, path, validity);
+
+        let state =
+            RevocationState { serials, connections: BTreeMap::new(), next_connection_id: 0 };
         Ok(Arc::new(RevocationList {
             side,
             path: path.to_owned(),
@@ -132,9 +135,9 @@ impl RevocationList {
     /// revoked. An invalid file changes nothing.
     pub(super) fn reload_if_changed(&self) {
         let mut file = self.file.lock();
-        let lists = match file.reload(|| CrlFile::read(&self.path)) {
+        let crl_file = match file.reload(|| CrlFile::read(&self.path)) {
             None => return,
-            Some(Ok(lists)) => lists,
+            Some(Ok(crl_file)) => crl_file,
             Some(Err(error)) => {
                 self.expiry.count_failure(self.side);
                 tracing::warn!(
@@ -145,72 +148,86 @@ impl RevocationList {
                 return;
             }
         };
-        self.expiry.update(self.side, TlsMaterial::Revocations, &self.path, lists.validity);
-        let revoked = lists.serials.len();
+        self.expiry.update(self.side, TlsMaterial::Revocations, &self.path, crl_file.validity);
+
+        let revoked_count = crl_file.serials.len();
         let mut state = self.state.lock();
-        state.serials = lists.serials;
-        let serials = &state.serials;
-        let is_revoked =
-            |open: &&OpenConnection| open.serials.iter().any(|one| serials.contains(one));
-        let ended =
-            state.connections.values().filter(is_revoked).map(|open| open.cancel.cancel()).count();
+        state.serials = crl_file.serials;
+        let mut closed_count = 0_usize;
+        for connection in state.connections.values() {
+            if connection.serials.iter().any(|serial| state.serials.contains(serial)) {
+                connection.cancel_flag.cancel();
+                closed_count += 1;
+            }
+        }
         drop(state);
-        tracing::info!(path = %self.path.display(), revoked, "reloaded the certificate revocation list");
-        if ended > 0 {
+
+        tracing::info!(
+            path = %self.path.display(),
+            revoked = revoked_count,
+            "reloaded the certificate revocation list"
+        );
+        if closed_count > 0 {
             tracing::warn!(
                 path = %self.path.display(),
-                connections = ended,
+                connections = closed_count,
                 "closed connections whose certificates were revoked"
             );
         }
     }
 
-    /// Checks a chain of certificates.
+    /// Checks that no certificate in `chain` is revoked.
     ///
     /// # Errors
-    /// One of the certificates is revoked. The text is Go's.
-    pub(super) fn check(&self, shown: &[&CertificateDer<'_>]) -> Result<(), Rejection> {
-        let serials = serials_of(shown)?;
+    /// Fails with upstream's message if a certificate is revoked or malformed.
+    pub(super) fn check(&self, chain: &[&CertificateDer<'_>]) -> Result<(), Rejection> {
+        let serials = parse_serials(chain)?;
         check_serials(&self.state.lock(), &serials)
     }
 
     /// Registers a connection with these certificates, unless one of them is revoked.
     ///
     /// # Errors
-    /// As for [`RevocationList::check`].
+    /// Fails under the same conditions as [`RevocationList::check`].
     pub(super) fn register_connection(
         self: &Arc<Self>,
-        shown: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
     ) -> Result<RevocationGuard, Rejection> {
-        let serials = serials_of(&shown.iter().collect::<Vec<_>>())?;
+        let serials = parse_serials(&chain.iter().collect::<Vec<_>>())?;
         let mut state = self.state.lock();
         check_serials(&state, &serials)?;
+
         // The check and the registration share one lock, so that a later reload finds this
         // connection.
-        let number = state.next;
-        let cut = Arc::<CancelFlag>::default();
-        state.next += 1;
-        state.connections.insert(number, OpenConnection { serials, cancel: Arc::clone(&cut) });
-        Ok(RevocationGuard { number, revoked: Arc::clone(self), cancel: cut })
+        let connection_id = state.next_connection_id;
+        let cancel_flag = Arc::<CancelFlag>::default();
+        state.next_connection_id += 1;
+        state.connections.insert(
+            connection_id,
+            OpenConnection { serials, cancel_flag: Arc::clone(&cancel_flag) },
+        );
+        Ok(RevocationGuard { connection_id, crl: Arc::clone(self), cancel_flag })
     }
 }
 
-fn check_serials(state: &State, serials: &[Vec<u8>]) -> Result<(), Rejection> {
-    let Some(serial) = serials.iter().find(|one| state.serials.contains(*one)) else {
+fn check_serials(state: &RevocationState, serials: &[Vec<u8>]) -> Result<(), Rejection> {
+    let Some(serial) = serials.iter().find(|serial| state.serials.contains(*serial)) else {
         return Ok(());
     };
     Err(Rejection::Revoked(hex::encode(serial)))
 }
 
-fn serials_of(shown: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, Rejection> {
-    let serial = |cert: &&CertificateDer<'_>| Ok(plain(Certificate::read(cert)?.serial()).to_vec());
-    shown.iter().map(serial).collect()
+fn parse_serials(chain: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, Rejection> {
+    let parse_serial = |cert: &&CertificateDer<'_>| {
+        Ok(strip_leading_zeros(Certificate::read(cert)?.serial()).to_vec())
+    };
+    chain.iter().map(parse_serial).collect()
 }
 
 /// Content of a revocation file.
 struct CrlFile {
     serials: BTreeSet<Vec<u8>>,
-    /// Validity of the list that is due first. `None` if no list has an end.
+    /// Validity of the list whose update is due first, or `None` if no list has a `nextUpdate`.
     validity: Option<Validity>,
 }
 
@@ -218,31 +235,33 @@ impl CrlFile {
     /// Reads one list in DER, or any number of lists in PEM.
     fn read(path: &Path) -> Result<CrlFile, CrlError> {
         let bytes = mainstay_env_os::read_file(path)?;
-        let mut lists = CrlFile { serials: BTreeSet::new(), validity: None };
+        let mut crl_file = CrlFile { serials: BTreeSet::new(), validity: None };
         if !bytes.trim_ascii_start().starts_with(b"-----BEGIN") {
-            lists.add(&bytes)?;
-            return Ok(lists);
+            crl_file.add_list(&bytes)?;
+            return Ok(crl_file);
         }
-        let mut found = false;
+
+        let mut has_list = false;
         for list in CertificateRevocationListDer::pem_slice_iter(&bytes) {
-            lists.add(&list?)?;
-            found = true;
+            crl_file.add_list(&list?)?;
+            has_list = true;
         }
-        if found { Ok(lists) } else { Err(CrlError::Empty) }
+        if has_list { Ok(crl_file) } else { Err(CrlError::Empty) }
     }
 
-    fn add(&mut self, der: &[u8]) -> Result<(), CrlError> {
+    fn add_list(&mut self, der: &[u8]) -> Result<(), CrlError> {
         let list = RevokedSerials::read(der).map_err(|error| CrlError::Malformed(error.into()))?;
-        self.serials.extend(list.serials.iter().map(|serial| plain(serial).to_vec()));
-        if let Some((from, until)) = list.validity {
-            self.validity = Validity::first(self.validity, Validity { from, until });
+        self.serials.extend(list.serials.iter().map(|serial| strip_leading_zeros(serial).to_vec()));
+        if let Some((not_before, not_after)) = list.validity {
+            self.validity =
+                Validity::first_to_expire(self.validity, Validity { not_before, not_after });
         }
         Ok(())
     }
 }
 
 /// Removes leading zeros, which only mark a number as positive.
-fn plain(mut serial: &[u8]) -> &[u8] {
+fn strip_leading_zeros(mut serial: &[u8]) -> &[u8] {
     while let [0, rest @ ..] = serial {
         serial = rest;
     }
@@ -256,21 +275,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_begin_and_end_while_the_file_hangs() {
+    fn blocked_crl_reload_does_not_block_connection_registration() {
         let directory = Directory::new("crl-hangs");
         let path = directory.path().join("crl");
         let file = Mutex::new(ReloadedFiles::new([&path]));
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
-        let state = State { serials: BTreeSet::new(), connections: BTreeMap::new(), next: 0 };
+        let state = RevocationState {
+            serials: BTreeSet::new(),
+            connections: BTreeMap::new(),
+            next_connection_id: 0,
+        };
         let expiry = Arc::default();
         let state = Mutex::new(state);
         let list = Arc::new(RevocationList { side: "peer", path, expiry, file, state });
+
         std::thread::scope(|scope| {
             scope.spawn(|| list.reload_if_changed());
-            // The pipe opens once the reload reads it, and that read then hangs.
+            // Opening the FIFO returns once the reload has opened it too. Its read then blocks.
             let _writer = std::fs::File::create(&list.path).unwrap();
             let connection = scope.spawn(|| drop(list.register_connection(&[]).unwrap()));
-            until("the connection has ended", || connection.is_finished());
+            until("the connection is registered and dropped", || connection.is_finished());
         });
     }
 }

@@ -1,20 +1,23 @@
-//! Reasons to refuse a client after its handshake, and to ignore a list of revoked certificates.
+//! Errors for clients rejected after the handshake, and for unusable revocation lists.
 
 use std::net::IpAddr;
 
 use mainstay_certificates::ParseError;
 
-/// A client whose chain is valid, and which is refused all the same. Most texts are etcd's.
+/// Why a client was rejected even though its chain is valid. Most messages match etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
+// RENAME Rejection=CertificateRejection
 pub enum Rejection {
     #[error(transparent)]
     Malformed(#[from] ParseError),
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
     #[error("x509: certificate is valid for {named}, not {remote}")]
+    // RENAME OtherAddress=AddressMismatch named=valid_names
     OtherAddress { named: String, remote: IpAddr },
     #[error("tls: \"{remote}\" does not match any of DNSNames [{named}]{lookup_error}")]
+    // RENAME OtherHost=HostMismatch named=valid_names
     OtherHost { named: String, remote: IpAddr, lookup_error: String },
     #[error(
         "client certificate authentication failed: certificate {certificate} is a client-only \

@@ -1,5 +1,5 @@
-//! Expiry of certificates and revocation lists, shown as metrics and logged as warnings in advance.
-//! etcd has neither.
+//! Tracks when certificates and revocation lists expire, for metrics and advance warnings. Upstream
+//! etcd provides neither.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use mainstay_events::Events;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
-/// The first warning comes this long before the end, or at [`WARNED_PART`] of the whole lifetime if
-/// that is shorter. Certificates that last a day are renewed automatically, so an earlier warning
-/// would always be logged.
-const WARNED_SECONDS: i64 = 30 * DAY;
-const WARNED_PART: i64 = 4;
-/// Also the interval between two warnings.
-const DAY: i64 = 24 * 3600;
+/// Maximum time before expiry at which warnings start.
+const WARNING_PERIOD_SECS_MAX: i64 = 30 * SECS_PER_DAY;
+/// The warning period is also limited to the lifetime divided by this number. Otherwise,
+/// short-lived certificates, which are renewed automatically, would always cause a warning.
+const WARNING_LIFETIME_DIVISOR: i64 = 4;
+/// One day is also the interval between two warnings about the same file.
+const SECS_PER_DAY: i64 = 24 * 3600;
 
 /// Kinds of files that expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,12 +25,12 @@ pub enum TlsMaterial {
     Certificate,
     /// Certificates of the trusted CAs.
     Authority,
-    /// A revocation list, which should be replaced by its end.
+    /// A revocation list, which should be replaced before its `nextUpdate` time.
     Revocations,
 }
 
 impl TlsMaterial {
-    /// Returns the value for the label of the metric.
+    /// Returns the name used in metric labels and log fields.
     pub fn name(self) -> &'static str {
         match self {
             TlsMaterial::Certificate => "certificate",
@@ -40,62 +40,89 @@ impl TlsMaterial {
     }
 }
 
-/// Validity period, in seconds since 1970.
+/// Validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Validity {
-    pub(super) from: i64,
-    pub(super) until: i64,
+    pub(super) not_before: i64,
+    pub(super) not_after: i64,
 }
 
 impl Validity {
     /// Returns the period that ends first.
-    pub(super) fn first(known: Option<Validity>, other: Validity) -> Option<Validity> {
-        Some(known.filter(|known| known.until <= other.until).unwrap_or(other))
+    pub(super) fn first_to_expire(
+        current: Option<Validity>,
+        candidate: Validity,
+    ) -> Option<Validity> {
+        Some(
+            current.filter(|current| current.not_after <= candidate.not_after).unwrap_or(candidate),
+        )
     }
 
-    /// Returns the period of the certificate that expires first. Expired CAs are left out
-    /// while another one is valid, because files often keep old CAs beside the new ones.
-    pub(super) fn of(certs: &[CertificateDer<'_>], what: TlsMaterial) -> Option<Validity> {
-        let now = now();
-        let mut terms: Vec<Validity> = certs.iter().filter_map(Validity::of_one).collect();
-        if what == TlsMaterial::Authority && terms.iter().any(|term| term.until > now) {
-            terms.retain(|term| term.until > now);
+    /// Returns the validity of the certificate that expires first. Expired CAs are ignored as long
+    /// as another one is valid, because CA files often keep old entries after a rotation.
+    pub(super) fn from_certificates(
+        certs: &[CertificateDer<'_>],
+        material: TlsMaterial,
+    ) -> Option<Validity> {
+        let now = unix_now();
+        let mut periods: Vec<Validity> =
+            certs.iter().filter_map(Validity::from_certificate).collect();
+        if material == TlsMaterial::Authority
+            && periods.iter().any(|validity| validity.not_after > now)
+        {
+            periods.retain(|validity| validity.not_after > now);
         }
-        terms.into_iter().fold(None, Validity::first)
+        periods.into_iter().fold(None, Validity::first_to_expire)
     }
 
-    fn of_one(cert: &CertificateDer<'_>) -> Option<Validity> {
-        let (from, until) = Certificate::read(cert).ok()?.validity();
-        Some(Validity { from, until })
+    fn from_certificate(cert: &CertificateDer<'_>) -> Option<Validity> {
+        let (not_before, not_after) = Certificate::read(cert).ok()?.validity();
+        Some(Validity { not_before, not_after })
     }
 
-    /// Returns how many seconds before the end the first warning is due.
-    fn warned(self) -> i64 {
-        WARNED_SECONDS.min(self.until.saturating_sub(self.from) / WARNED_PART)
+    /// Returns how many seconds before expiry the first warning is due.
+    fn warning_period_secs(self) -> i64 {
+        WARNING_PERIOD_SECS_MAX
+            .min(self.not_after.saturating_sub(self.not_before) / WARNING_LIFETIME_DIVISOR)
     }
 }
 
-/// Side (`client` or `peer`), content and path of a file.
-type Key = (&'static str, TlsMaterial, PathBuf);
+/// Identifies a tracked file and what it is used for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FileKey {
+    /// `client` or `peer`.
+    side: &'static str,
+    material: TlsMaterial,
+    path: PathBuf,
+}
+
+/// A warning that is due for a file.
+struct ExpiryWarning {
+    file: FileKey,
+    /// Zero or negative if the file has expired.
+    remaining_secs: i64,
+}
 
 /// Validity of one file, and the time of its last warning.
 #[derive(Clone, Copy, Debug)]
 struct TrackedFile {
     validity: Validity,
-    warned: Option<i64>,
+    last_warned_at: Option<i64>,
 }
 
-/// Expiry of all files that a member uses, for its listeners and its own connections.
+/// Tracks the expiry of all TLS files that a member uses for listeners and outgoing connections.
 #[derive(Debug, Default)]
+// RENAME Expiry=TlsExpiryTracker
 pub struct Expiry {
     pub(crate) events: Events,
-    files: Mutex<BTreeMap<Key, TrackedFile>>,
+    files: Mutex<BTreeMap<FileKey, TrackedFile>>,
     /// Number of failed reloads for each side.
     failures: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// Value of a file's metric.
+/// The expiry time of one file, as exported in metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME ExpiryEntry=TlsFileExpiry
 pub struct ExpiryEntry {
     /// `client` or `peer`.
     pub side: &'static str,
@@ -103,7 +130,7 @@ pub struct ExpiryEntry {
     pub material: TlsMaterial,
     /// Path of the file.
     pub path: PathBuf,
-    /// End of validity, in seconds since 1970.
+    /// End of the validity period, in Unix seconds.
     pub expires_at: i64,
 }
 
@@ -117,19 +144,24 @@ impl Expiry {
     pub(super) fn update(
         &self,
         side: &'static str,
-        what: TlsMaterial,
+        material: TlsMaterial,
         path: &Path,
-        term: Option<Validity>,
+        validity: Option<Validity>,
     ) {
-        let mut known = self.files.lock();
-        let key = (side, what, path.to_owned());
-        match term {
-            None => drop(known.remove(&key)),
+        let mut files = self.files.lock();
+        let key = FileKey { side, material, path: path.to_owned() };
+        match validity {
+            None => {
+                files.remove(&key);
+            }
             // If another listener has loaded the same file, its last warning still counts.
-            Some(term) if known.get(&key).is_some_and(|before| before.validity == term) => {}
-            Some(term) => drop(known.insert(key, TrackedFile { validity: term, warned: None })),
+            Some(validity) if files.get(&key).is_some_and(|file| file.validity == validity) => {}
+            Some(validity) => {
+                files.insert(key, TrackedFile { validity, last_warned_at: None });
+            }
         }
-        drop(known);
+        drop(files);
+        // Make the failure counter visible, starting at zero.
         self.failures.lock().entry(side).or_default();
     }
 
@@ -139,35 +171,40 @@ impl Expiry {
     }
 
     /// Returns the expiry of all files.
+    // RENAME all=entries
     pub fn all(&self) -> Vec<ExpiryEntry> {
-        let ends = |(&(side, what, ref path), known): (&Key, &TrackedFile)| ExpiryEntry {
-            side,
-            material: what,
-            path: path.clone(),
-            expires_at: known.validity.until,
+        let to_entry = |(key, file): (&FileKey, &TrackedFile)| ExpiryEntry {
+            side: key.side,
+            material: key.material,
+            path: key.path.clone(),
+            expires_at: file.validity.not_after,
         };
-        self.files.lock().iter().map(ends).collect()
+        self.files.lock().iter().map(to_entry).collect()
     }
 
     /// Returns the number of failed reloads for each side.
+    // RENAME failures=reload_failures
     pub fn failures(&self) -> Vec<(&'static str, u64)> {
         self.failures.lock().iter().map(|(side, count)| (*side, *count)).collect()
     }
 
-    /// Warns of files that expire soon, at most once a day for each file, and again when a file has
-    /// expired.
+    /// Warns about each file that is close to or past its expiry. Warnings repeat once a day, with
+    /// an additional one as soon as the file expires.
+    // RENAME warn=warn_if_expiring
     pub fn warn(&self) {
-        for (side, what, path, left) in self.due(now()) {
-            let shown = path.display();
-            let seconds = left.max(0);
-            let days = seconds / DAY;
-            match (what, left > 0) {
+        for ExpiryWarning { file, remaining_secs } in self.take_due_warnings(unix_now()) {
+            let FileKey { side, material, path } = file;
+            let display_path = path.display();
+            let seconds = remaining_secs.max(0);
+            let days = seconds / SECS_PER_DAY;
+
+            match (material, remaining_secs > 0) {
                 (TlsMaterial::Revocations, true) => mainstay_events::emit!(
                     self.events,
                     Certificate,
                     warn,
                     side = side,
-                    path = %shown,
+                    path = %display_path,
                     days = days,
                     seconds = seconds,
                     "certificate revocation list is due for an update soon"
@@ -177,7 +214,7 @@ impl Expiry {
                     Certificate,
                     warn,
                     side = side,
-                    path = %shown,
+                    path = %display_path,
                     "certificate revocation list is overdue for an update; it remains in use"
                 ),
                 (_, true) => mainstay_events::emit!(
@@ -185,8 +222,8 @@ impl Expiry {
                     Certificate,
                     warn,
                     side = side,
-                    path = %shown,
-                    kind = what.name(),
+                    path = %display_path,
+                    kind = material.name(),
                     days = days,
                     seconds = seconds,
                     "certificate expires soon"
@@ -196,36 +233,36 @@ impl Expiry {
                     Certificate,
                     warn,
                     side = side,
-                    path = %shown,
-                    kind = what.name(),
+                    path = %display_path,
+                    kind = material.name(),
                     "certificate has expired"
                 ),
             }
         }
     }
 
-    /// Returns the files to warn of now, with the seconds until they expire. Marks them as warned.
-    fn due(&self, now: i64) -> Vec<(&'static str, TlsMaterial, PathBuf, i64)> {
-        let mut due = Vec::new();
-        for ((side, what, path), TrackedFile { validity: term, warned }) in
-            self.files.lock().iter_mut()
-        {
-            let left = term.until.saturating_sub(now);
-            let again = warned.is_none_or(|last| {
-                let ended_since = last < term.until && now >= term.until;
-                now.saturating_sub(last) >= DAY || ended_since
+    /// Returns the warnings that are due at `now`, and records them as issued.
+    fn take_due_warnings(&self, now: i64) -> Vec<ExpiryWarning> {
+        let mut warnings = Vec::new();
+        for (key, TrackedFile { validity, last_warned_at }) in self.files.lock().iter_mut() {
+            let remaining_secs = validity.not_after.saturating_sub(now);
+            let is_expiring = remaining_secs < validity.warning_period_secs().max(1);
+            let may_warn_again = last_warned_at.is_none_or(|warned_at| {
+                let has_expired_since = warned_at < validity.not_after && now >= validity.not_after;
+                now.saturating_sub(warned_at) >= SECS_PER_DAY || has_expired_since
             });
-            if left < term.warned().max(1) && again {
-                *warned = Some(now);
-                due.push((*side, *what, path.clone(), left));
+
+            if is_expiring && may_warn_again {
+                *last_warned_at = Some(now);
+                warnings.push(ExpiryWarning { file: key.clone(), remaining_secs });
             }
         }
-        due
+        warnings
     }
 }
 
-/// Returns the seconds since 1970.
-fn now() -> i64 {
+/// Returns the current time in Unix seconds.
+fn unix_now() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
@@ -235,36 +272,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_warnings_come_daily_and_at_the_end() {
+    fn certificate_warning_repeats_daily_and_at_expiry() {
         let expiry = Expiry::default();
-        let year = Validity { from: 0, until: 365 * DAY };
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(year));
-        let due = |now: i64| expiry.due(now).into_iter().map(|one| one.3).collect::<Vec<_>>();
-        let end = year.until;
-        assert_eq!(due(end - 30 * DAY), [0_i64; 0]);
-        assert_eq!(due(end - 30 * DAY + 1), [30 * DAY - 1]);
-        assert_eq!(due(end - 29 * DAY), [0_i64; 0], "told within a day");
-        assert_eq!(due(end - 28 * DAY), [28 * DAY]);
-        assert_eq!(due(end - 10), [10]);
-        assert_eq!(due(end - 1), [0_i64; 0]);
-        assert_eq!(due(end), [0], "its end is told at once");
-        assert_eq!(due(end + 1), [0_i64; 0]);
-        // The same file, loaded for another listener, causes no new warning. A new certificate
-        // does.
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(year));
-        assert_eq!(due(end + 2), [0_i64; 0]);
-        let day = Validity { from: end, until: end + DAY };
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(day));
-        assert_eq!(due(end + DAY / 2), [0_i64; 0], "a short life has a short warning");
-        assert_eq!(due(end + DAY - 1), [1]);
+        let one_year = Validity { not_before: 0, not_after: 365 * SECS_PER_DAY };
+        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
+        let warnings_at = |now: i64| -> Vec<i64> {
+            expiry.take_due_warnings(now).iter().map(|warning| warning.remaining_secs).collect()
+        };
+        let expires_at = one_year.not_after;
+
+        assert_eq!(warnings_at(expires_at - 30 * SECS_PER_DAY), [0_i64; 0]);
+        assert_eq!(warnings_at(expires_at - 30 * SECS_PER_DAY + 1), [30 * SECS_PER_DAY - 1]);
+        assert_eq!(
+            warnings_at(expires_at - 29 * SECS_PER_DAY),
+            [0_i64; 0],
+            "at most one warning a day"
+        );
+        assert_eq!(warnings_at(expires_at - 28 * SECS_PER_DAY), [28 * SECS_PER_DAY]);
+        assert_eq!(warnings_at(expires_at - 10), [10]);
+        assert_eq!(warnings_at(expires_at - 1), [0_i64; 0]);
+        assert_eq!(warnings_at(expires_at), [0], "expiry is reported immediately");
+        assert_eq!(warnings_at(expires_at + 1), [0_i64; 0]);
+        // Loading the same file for another listener does not cause a new warning.
+        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
+        assert_eq!(warnings_at(expires_at + 2), [0_i64; 0]);
+
+        // A new certificate has its own warning period.
+        let one_day = Validity { not_before: expires_at, not_after: expires_at + SECS_PER_DAY };
+        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_day));
+        assert_eq!(
+            warnings_at(expires_at + SECS_PER_DAY / 2),
+            [0_i64; 0],
+            "short lifetimes warn later"
+        );
+        assert_eq!(warnings_at(expires_at + SECS_PER_DAY - 1), [1]);
     }
 
     #[test]
-    fn the_first_end_counts() {
-        let early = Validity { from: 0, until: 5 };
-        let late = Validity { from: 1, until: 7 };
-        assert_eq!(Validity::first(None, late), Some(late));
-        assert_eq!(Validity::first(Some(late), early), Some(early));
-        assert_eq!(Validity::first(Some(early), late), Some(early));
+    fn first_to_expire_returns_period_with_earliest_end() {
+        let early_period = Validity { not_before: 0, not_after: 5 };
+        let late_period = Validity { not_before: 1, not_after: 7 };
+        assert_eq!(Validity::first_to_expire(None, late_period), Some(late_period));
+        assert_eq!(Validity::first_to_expire(Some(late_period), early_period), Some(early_period));
+        assert_eq!(Validity::first_to_expire(Some(early_period), late_period), Some(early_period));
     }
 }

@@ -1,10 +1,12 @@
 //! TLS configuration from files, which are reloaded when they change.
 //!
-//! - [`ServerTls`] is the server side, and [`ClientTls`] the client side of a connection.
-//! - [`run_until_revoked`] ends a connection when one of its certificates is revoked.
-//! - [`Expiry`] holds the expiry times of all files, for metrics and warnings.
+//! - [`ServerTls`] and [`ClientTls`] are the two sides of a connection. Both are built from
+//!   [`TlsSettings`], which is the place to start reading.
+//! - [`run_until_revoked`] closes a connection when one of its certificates is revoked.
+//! - [`Expiry`] tracks the expiry times of all files, for metrics and warnings.
 //!
-//! `mainstay-certificates` verifies the chains.
+//! The crate knows nothing about the requests on a connection, and leaves chain verification to
+//! `mainstay-certificates`.
 
 mod allowlist;
 mod client;
@@ -35,7 +37,7 @@ pub use mainstay_types::TlsVersion;
 pub use reload::ReloadThread;
 pub use server::ServerTls;
 
-/// Files and settings for the TLS of a listener, or of connections to other members.
+/// TLS files and settings for a listener, or for connections to other members.
 #[derive(Clone, Debug)]
 pub struct TlsSettings {
     /// Prefix of the flag names in errors: `""` or `"peer-"`.
@@ -48,35 +50,36 @@ pub struct TlsSettings {
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether client certificates are required: `--client-cert-auth`, or a trusted CA file.
     pub client_cert_auth: bool,
-    /// `--client-cert-auth` itself: if a client sends no token, the common name of its certificate
-    /// is its user name.
+    /// Whether the certificate's common name identifies a client that sends no token. Only an
+    /// explicit `--client-cert-auth` enables this.
     pub common_name_is_user: bool,
-    /// `--client-crl-file`: DER or PEM. Certificates whose serial number is in the file are refused
-    /// on both ends of a connection.
+    /// `--client-crl-file`: DER or PEM. Both sides of a connection reject certificates whose serial
+    /// number is in the file.
     pub crl_file: Option<PathBuf>,
     /// Allow list for verified certificates: `--peer-cert-allowed-cn` and `-hostname`,
     /// `--client-cert-allowed-hostname`.
     pub allowlist: AllowList,
-    /// Whether a certificate that is valid for clients only must contain the client's address.
-    /// Members mostly use certificates that are valid for servers too. API servers and health
-    /// checks with the same CA do not, and must not pass as members.
+    /// Whether a client-only certificate must contain the client's address. Member certificates are
+    /// usually valid for servers too. API servers and health checks may have client-only
+    /// certificates from the same CA, and must not be able to pose as members.
+    // RENAME servers_only=restrict_client_only_certs
     pub servers_only: bool,
     /// Whether the client's address must match its certificate. Applies to peer listeners, unless
     /// `--peer-skip-client-san-verification` is set.
     pub check_client_san: bool,
-    /// `--tls-min-version`.
+    /// `--tls-min-version`: the oldest protocol version to accept.
     pub min_version: TlsVersion,
-    /// `--tls-max-version`.
+    /// `--tls-max-version`: the newest protocol version to accept, if limited.
     pub max_version: Option<TlsVersion>,
-    /// `--cipher-suites`: suites for TLS 1.2, by IANA's names. `None` allows all. Suites of TLS 1.3
-    /// cannot be chosen, as in Go.
+    /// `--cipher-suites`: IANA names of the allowed TLS 1.2 suites, or `None` to allow all. As in
+    /// Go, TLS 1.3 suites are not configurable.
     pub cipher_suites: Option<Vec<String>>,
     /// Receives the expiry times of the files.
     pub expiry: Arc<Expiry>,
 }
 
 impl TlsSettings {
-    /// Makes settings with a certificate and its key, TLS 1.2 and up, and no client authentication.
+    /// Creates settings that accept TLS 1.2 and later, without client authentication.
     pub fn new(cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> TlsSettings {
         TlsSettings {
             flag_prefix: "",
@@ -110,17 +113,17 @@ impl TlsSettings {
     /// Loads the revocation list, if there is one.
     fn load_crl(&self) -> Result<Option<Arc<RevocationList>>, TlsError> {
         let Some(path) = &self.crl_file else { return Ok(None) };
-        let revoked = RevocationList::load(self.side(), path, &self.expiry);
-        revoked.map(Some).map_err(|problem| TlsError::File {
+        let result = RevocationList::load(self.side(), path, &self.expiry);
+        result.map(Some).map_err(|error| TlsError::File {
             flag: format!("{}crl-file", self.crl_prefix()),
             path: path.clone(),
-            problem: problem.to_string(),
+            problem: error.to_string(),
         })
     }
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        let required = [self.cert_file.as_path(), self.key_file.as_path()];
-        required.into_iter().chain(self.trusted_ca_file.as_deref())
+        let required_paths = [self.cert_file.as_path(), self.key_file.as_path()];
+        required_paths.into_iter().chain(self.trusted_ca_file.as_deref())
     }
 }
 
@@ -128,45 +131,45 @@ impl TlsSettings {
 type BuildConfig<C> = Box<dyn Fn(&TlsSettings) -> Result<Arc<C>, TlsError> + Send + Sync>;
 
 /// A configuration that is rebuilt when its files change.
-struct HotReload<C> {
-    files: TlsSettings,
+struct ReloadableConfig<C> {
+    settings: TlsSettings,
     build: BuildConfig<C>,
     config: ArcSwap<C>,
     /// Locked during a reload.
-    reloaded: Mutex<ReloadedFiles>,
+    watched_files: Mutex<ReloadedFiles>,
 }
 
-impl<C> HotReload<C> {
-    fn load(files: TlsSettings, make: BuildConfig<C>) -> Result<HotReload<C>, TlsError> {
-        let reloaded = Mutex::new(ReloadedFiles::new(files.paths()));
-        let config = make(&files)?;
-        Ok(HotReload { files, build: make, config: ArcSwap::new(config), reloaded })
+impl<C> ReloadableConfig<C> {
+    fn load(settings: TlsSettings, build: BuildConfig<C>) -> Result<ReloadableConfig<C>, TlsError> {
+        let watched_files = Mutex::new(ReloadedFiles::new(settings.paths()));
+        let config = build(&settings)?;
+        Ok(ReloadableConfig { settings, build, config: ArcSwap::new(config), watched_files })
     }
 
-    /// Returns the configuration of the last reload, without a lock or a look at the files.
+    /// Returns the most recently loaded configuration, without locking or checking the files.
     fn current(&self) -> Arc<C> {
         self.config.load_full()
     }
 
     /// Reloads the files if they have changed. Keeps the old configuration if they are invalid.
     fn reload_if_changed(&self) {
-        let mut reloaded = self.reloaded.lock();
-        match reloaded.reload(|| (self.build)(&self.files)) {
+        let mut watched_files = self.watched_files.lock();
+        match watched_files.reload(|| (self.build)(&self.settings)) {
             None => {}
             Some(Ok(config)) => {
                 self.config.store(config);
                 mainstay_events::emit!(
-                    self.files.expiry.events,
+                    self.settings.expiry.events,
                     Certificate,
                     info,
-                    cert = %self.files.cert_file.display(),
+                    cert = %self.settings.cert_file.display(),
                     "certificates read again"
                 );
             }
             Some(Err(error)) => {
-                self.files.expiry.count_failure(self.files.side());
+                self.settings.expiry.count_failure(self.settings.side());
                 mainstay_events::emit!(
-                    self.files.expiry.events,
+                    self.settings.expiry.events,
                     Certificate,
                     warn,
                     error = %error,

@@ -1,5 +1,5 @@
-//! Thread that reloads changed certificates and revocation lists, even while no client connects. So
-//! connections with revoked certificates are closed, and expiry warnings are logged, in time.
+//! A thread that reloads changed certificates and revocation lists, so that revocations take effect
+//! and expiry warnings are logged even while no client connects.
 
 use std::io;
 use std::sync::Arc;
@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use super::ServerTls;
 
-/// Interval between two checks.
-const EVERY: Duration = Duration::from_secs(1);
+/// How often the files are checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Handle of the thread, which ends when this is dropped. Nothing waits for that end, because a
-/// file may hang.
+/// Stops the reload thread when dropped. The thread is not joined, because reading a file may block
+/// indefinitely.
+// RENAME ReloadThread=TlsReloadThread
 pub struct ReloadThread {
     _stop: Sender<()>,
 }
@@ -21,26 +22,29 @@ impl ReloadThread {
     /// Starts the thread for these configurations. Returns `None` if there are none.
     ///
     /// # Errors
-    /// A thread could not be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start<'a>(
-        tls: impl Iterator<Item = &'a Arc<ServerTls>>,
+        configs: impl Iterator<Item = &'a Arc<ServerTls>>,
     ) -> io::Result<Option<ReloadThread>> {
-        let mut all: Vec<Arc<ServerTls>> = Vec::new();
-        for one in tls {
-            if !all.iter().any(|known| Arc::ptr_eq(known, one)) {
-                all.push(Arc::clone(one));
+        let mut unique_configs: Vec<Arc<ServerTls>> = Vec::new();
+        for config in configs {
+            if !unique_configs.iter().any(|existing| Arc::ptr_eq(existing, config)) {
+                unique_configs.push(Arc::clone(config));
             }
         }
-        if all.is_empty() {
+        if unique_configs.is_empty() {
             return Ok(None);
         }
-        let (stop, stopped) = channel();
-        let reload = move || {
-            while stopped.recv_timeout(EVERY) == Err(RecvTimeoutError::Timeout) {
-                all.iter().for_each(|tls| tls.reload_if_changed());
+
+        let (stop_sender, stop_receiver) = channel();
+        let run_reload_loop = move || {
+            while stop_receiver.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                for config in &unique_configs {
+                    config.reload_if_changed();
+                }
             }
         };
-        std::thread::Builder::new().name("certificates".to_owned()).spawn(reload)?;
-        Ok(Some(ReloadThread { _stop: stop }))
+        std::thread::Builder::new().name("certificates".to_owned()).spawn(run_reload_loop)?;
+        Ok(Some(ReloadThread { _stop: stop_sender }))
     }
 }

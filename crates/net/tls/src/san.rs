@@ -1,4 +1,4 @@
-//! Check that a client's address matches its certificate (etcd's `checkCertSAN`). Used by peer
+//! Checks that a client's address matches its certificate (etcd's `checkCertSAN`). Used by peer
 //! listeners, unless `--peer-skip-client-san-verification` is set.
 
 use std::net::IpAddr;
@@ -9,35 +9,37 @@ use mainstay_dial::resolve;
 
 use crate::errors::Rejection;
 
-/// Checks a verified certificate against the address of its client. A certificate without addresses
-/// and hosts is valid everywhere.
+/// Checks a verified certificate against the client's address. A certificate that lists no IP
+/// addresses or DNS names is valid from any address.
 ///
 /// # Errors
-/// The error text of Go.
-pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), Rejection> {
+/// Fails with upstream's message if the address does not match.
+pub(crate) async fn check_client_address(
+    cert: &Certificate,
+    remote: IpAddr,
+) -> Result<(), Rejection> {
     let addresses = cert.addresses();
     let hosts = cert.dns_names();
     if addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }
     let Err(lookup_error) = find_address(cert, remote).await else { return Ok(()) };
+
     if hosts.is_empty() {
-        let named: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        return Err(Rejection::OtherAddress { named: named.join(", "), remote });
+        let valid_addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        return Err(Rejection::OtherAddress { named: valid_addresses.join(", "), remote });
     }
-    let named: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
-    let named = named.join(" ");
-    let why = lookup_error.map(|error| format!(" ({error})")).unwrap_or_default();
-    Err(Rejection::OtherHost { named, remote, lookup_error: why })
+    let quoted_hosts: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
+    let error_suffix = lookup_error.map(|error| format!(" ({error})")).unwrap_or_default();
+    Err(Rejection::OtherHost { named: quoted_hosts.join(" "), remote, lookup_error: error_suffix })
 }
 
-/// Checks a certificate that is valid for clients only. A member's certificate contains the address
-/// of its client. Certificates of API servers and health checks contain none, or are used
-/// elsewhere.
+/// Requires a client-only certificate to name the client's address. A member's certificate does,
+/// whereas certificates of API servers and health checks name no address or are used from another.
 ///
 /// # Errors
-/// Names the certificate, and says how to admit a member that uses it.
-pub(crate) async fn check_contained(
+/// Returns `ClientOnly`, whose message explains how to admit a member with this certificate.
+pub(crate) async fn check_client_only_cert(
     cert: &Certificate,
     remote: Option<IpAddr>,
 ) -> Result<(), Rejection> {
@@ -51,11 +53,11 @@ pub(crate) async fn check_contained(
 }
 
 /// Result of a search for an address. The error holds the last lookup that failed, if any did.
-type Search = Result<(), Option<String>>;
+type SearchResult = Result<(), Option<String>>;
 
-/// Searches a certificate for an address: directly, by one of the address's names, or among the
-/// addresses of the certificate's hosts.
-async fn find_address(cert: &Certificate, remote: IpAddr) -> Search {
+/// Looks for `remote` among the certificate's IP addresses, and then matches it against the
+/// certificate's DNS names by reverse and forward lookups.
+async fn find_address(cert: &Certificate, remote: IpAddr) -> SearchResult {
     let remote = remote.to_canonical();
     let hosts = cert.dns_names();
     if cert.addresses().contains(&remote) {
@@ -64,43 +66,52 @@ async fn find_address(cert: &Certificate, remote: IpAddr) -> Search {
     if hosts.is_empty() {
         return Err(None);
     }
-    // Both run at once, because many networks have no server that answers reverse lookups.
-    let mut backwards = std::pin::pin!(search_backwards(hosts, remote));
-    let mut forwards = std::pin::pin!(search_forwards(hosts, remote));
-    let (backwards, forwards) = tokio::select! {
-        found = &mut backwards => match found {
+
+    // Run both lookups concurrently, because reverse lookups time out in many networks.
+    let mut reverse_search = std::pin::pin!(search_by_reverse_lookup(hosts, remote));
+    let mut forward_search = std::pin::pin!(search_by_forward_lookup(hosts, remote));
+    let (reverse_result, forward_result) = tokio::select! {
+        result = &mut reverse_search => match result {
             Ok(()) => return Ok(()),
-            Err(error) => (Err(error), forwards.await),
+            Err(error) => (Err(error), forward_search.await),
         },
-        found = &mut forwards => match found {
+        result = &mut forward_search => match result {
             Ok(()) => return Ok(()),
-            Err(error) => (backwards.await, Err(error)),
+            Err(error) => (reverse_search.await, Err(error)),
         },
     };
-    backwards.or_else(|first| forwards.map_err(|last| last.or(first)))
-}
-
-async fn search_backwards(hosts: &[String], remote: IpAddr) -> Search {
-    let names = Dns::from_machine().lookup_names(remote).await.map_err(|why| why.to_string())?;
-    let is_found = names.iter().any(|name| hosts.iter().any(|host| covers(host, name)));
-    if is_found { Ok(()) } else { Err(None) }
-}
-
-/// Returns whether a host of a certificate stands for `name`. As in etcd, and unlike in the check
-/// of a server's name, a wildcard stands for any number of labels.
-fn covers(host: &str, name: &str) -> bool {
-    match host.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
-        Some(domain) => name.ends_with(domain),
-        None => name == host,
+    match (reverse_result, forward_result) {
+        (Err(reverse_error), Err(forward_error)) => Err(forward_error.or(reverse_error)),
+        _ => Ok(()),
     }
 }
 
-async fn search_forwards(hosts: &[String], remote: IpAddr) -> Search {
+async fn search_by_reverse_lookup(hosts: &[String], remote: IpAddr) -> SearchResult {
+    let names =
+        Dns::from_machine().lookup_names(remote).await.map_err(|error| error.to_string())?;
+    let has_match = names.iter().any(|name| hosts.iter().any(|host| matches_dns_name(host, name)));
+    if has_match { Ok(()) } else { Err(None) }
+}
+
+/// Returns whether `pattern`, a DNS name from a certificate, matches `name`. As in etcd, and unlike
+/// in server name verification, a wildcard matches any number of labels.
+fn matches_dns_name(pattern: &str, name: &str) -> bool {
+    match pattern.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
+        Some(domain) => name.ends_with(domain),
+        None => name == pattern,
+    }
+}
+
+async fn search_by_forward_lookup(hosts: &[String], remote: IpAddr) -> SearchResult {
     let mut last_error = None;
-    // `resolve` takes the empty host for this machine.
+    // Skip empty hosts, which `resolve` would treat as the local machine.
     for host in hosts.iter().filter(|host| !host.is_empty() && !host.starts_with("*.")) {
         match resolve(host, 0).await {
-            Ok(found) if found.iter().any(|one| one.ip().to_canonical() == remote) => return Ok(()),
+            Ok(addresses)
+                if addresses.iter().any(|address| address.ip().to_canonical() == remote) =>
+            {
+                return Ok(());
+            }
             Ok(_) => {}
             Err(error) => last_error = Some(error.to_string()),
         }
@@ -114,35 +125,45 @@ mod tests {
 
     use super::*;
 
-    fn checked(names: &[&str], remote: [u8; 4]) -> Result<(), Rejection> {
-        let key = KeyPair::generate().expect("a key");
+    fn check_cert_with_names(names: &[&str], remote: [u8; 4]) -> Result<(), Rejection> {
+        let key = KeyPair::generate().expect("generate key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let params = CertificateParams::new(names).expect("parameters");
-        let cert = params.self_signed(&key).expect("a certificate");
+        let params = CertificateParams::new(names).expect("valid names");
+        let cert = params.self_signed(&key).expect("sign certificate");
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime starts");
-        let cert = Certificate::read(cert.der()).expect("it is read");
-        runtime.block_on(check(&cert, remote.into()))
+            .expect("build runtime");
+        let cert = Certificate::read(cert.der()).expect("parse certificate");
+        runtime.block_on(check_client_address(&cert, remote.into()))
     }
 
     #[test]
-    fn a_certificate_is_good_where_it_says() {
-        let here = [127, 0, 0, 1];
-        checked(&[], here).expect("accepted");
-        checked(&["10.0.0.1", "127.0.0.1"], here).expect("accepted");
-        checked(&["localhost"], here).expect("accepted");
-        checked(&["10.0.0.1", "localhost"], here).expect("accepted");
-        let text = "x509: certificate is valid for 10.0.0.1, ::1, not 127.0.0.1";
-        assert_eq!(checked(&["10.0.0.1", "::1"], here).expect_err("rejected").to_string(), text);
-        let text = r#"tls: "127.0.0.1" does not match any of DNSNames ["*.etcd.example"]"#;
-        assert_eq!(checked(&["*.etcd.example"], here).expect_err("rejected").to_string(), text);
+    fn san_check_requires_matching_address_unless_cert_has_no_names() {
+        let loopback = [127, 0, 0, 1];
+        check_cert_with_names(&[], loopback).expect("accepted");
+        check_cert_with_names(&["10.0.0.1", "127.0.0.1"], loopback).expect("accepted");
+        check_cert_with_names(&["localhost"], loopback).expect("accepted");
+        check_cert_with_names(&["10.0.0.1", "localhost"], loopback).expect("accepted");
+
+        let expected = "x509: certificate is valid for 10.0.0.1, ::1, not 127.0.0.1";
+        assert_eq!(
+            check_cert_with_names(&["10.0.0.1", "::1"], loopback)
+                .expect_err("rejected")
+                .to_string(),
+            expected
+        );
+        let expected = r#"tls: "127.0.0.1" does not match any of DNSNames ["*.etcd.example"]"#;
+        assert_eq!(
+            check_cert_with_names(&["*.etcd.example"], loopback).expect_err("rejected").to_string(),
+            expected
+        );
     }
 
     #[test]
-    fn a_wildcard_covers_the_names_below_its_domain() {
-        for (host, name, is_covered) in [
+    fn san_wildcard_matches_subdomains_at_any_depth() {
+        for (pattern, name, expects_match) in [
             ("m1.example", "m1.example", true),
             ("m1.example", "a.m1.example", false),
             ("*.example", "m1.example", true),
@@ -151,7 +172,7 @@ mod tests {
             ("*.example", "m1.badexample", false),
             ("*example", "m1.example", false),
         ] {
-            assert_eq!(covers(host, name), is_covered, "{host} {name}");
+            assert_eq!(matches_dns_name(pattern, name), expects_match, "{pattern} {name}");
         }
     }
 }
