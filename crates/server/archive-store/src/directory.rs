@@ -1,4 +1,4 @@
-//! A store in a directory, which may be shared over NFS.
+//! An archive store in a directory, which may be shared over NFS.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write as _};
@@ -11,50 +11,52 @@ use mainstay_archive::{Listed, PROBE, Store, StoreError};
 use mainstay_env_os::{create_private_directory, create_private_file, inherit_owner};
 use rustix::fs::{statfs, statvfs};
 
-/// Start of the name of a file that is being written.
-const UNFINISHED: &str = ".unfinished-";
-/// Age at which such a file counts as left by a crash.
+/// Name prefix of temporary files that are still being written.
+const UNFINISHED_PREFIX: &str = ".unfinished-";
+/// Age after which an unfinished file is assumed to be left over from a crash.
 const UNFINISHED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Free bytes that the archive leaves on the member's disk, or a tenth of a smaller disk.
+/// Free space that the archive leaves on the member's disk, capped at a tenth of the disk's size.
 const FREE_BYTES_MIN: u64 = 512 << 20;
-/// Bytes that are written between two looks at the free space.
-const PIECE_BYTES: u64 = 8 << 20;
-/// tmpfs and ramfs (statfs(2)).
+/// Number of bytes written between two checks of the free space.
+const CHUNK_BYTES: u64 = 8 << 20;
+/// Magic numbers of tmpfs and ramfs (statfs(2)).
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
-/// overlayfs, which is the root of a container.
-const OVERLAY: u32 = 0x794c_7630;
+/// Magic number of overlayfs, which containers use as their root file system.
+const OVERLAY_FILE_SYSTEM: u32 = 0x794c_7630;
 
 /// The files of the member that writes an archive.
 #[derive(Clone, Debug)]
 pub struct MemberFiles {
-    /// `--data-dir`.
+    /// The member's `--data-dir`.
     pub data_dir: PathBuf,
-    /// A file in which the member notes that the directory has had an archive.
+    /// A file in which the member records the archive's path once it has seen the archive there.
+    // RENAME note=marker_file
     pub note: PathBuf,
 }
 
-pub(crate) struct Directory {
+pub(crate) struct DirectoryStore {
     pub(crate) root: PathBuf,
     pub(crate) member: Option<MemberFiles>,
 }
 
-impl Store for Directory {
+impl Store for DirectoryStore {
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
-        self.write(name, &mut &bytes[..])
+        self.write_new_file(name, &mut &bytes[..])
     }
 
-    fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError> {
-        // Uploads are rare, so they remove what crashes have left.
-        for entry in entries(&self.root)? {
-            let age =
-                entry.metadata().and_then(|it| it.modified()).ok().and_then(|it| it.elapsed().ok());
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+        // Uploads are rare, so this is a cheap place to remove files left over from crashes.
+        for entry in read_entries(&self.root)? {
+            let modified_at = entry.metadata().and_then(|metadata| metadata.modified());
+            let age = modified_at.ok().and_then(|time| time.elapsed().ok());
             let is_unfinished =
-                entry.file_name().as_encoded_bytes().starts_with(UNFINISHED.as_bytes());
+                entry.file_name().as_encoded_bytes().starts_with(UNFINISHED_PREFIX.as_bytes());
             if is_unfinished && age > Some(UNFINISHED_AGE_MAX) {
                 let _ = fs::remove_file(entry.path());
             }
         }
-        self.write(name, from)
+
+        self.write_new_file(name, reader)
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
@@ -68,25 +70,31 @@ impl Store for Directory {
     }
 
     fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
-        let names =
-            entries(&self.root.join(directory))?.filter_map(|it| it.file_name().into_string().ok());
-        let mut names: Vec<String> = names.filter(|name| name.as_str() > after).collect();
+        let mut names: Vec<String> = read_entries(&self.root.join(directory))?
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| name.as_str() > after)
+            .collect();
         names.sort_unstable();
-        let mut listed = Vec::new();
+
+        let mut objects = Vec::new();
         for name in names.into_iter().take(limit) {
-            let about = match fs::metadata(self.root.join(directory).join(&name)) {
+            let metadata = match fs::metadata(self.root.join(directory).join(&name)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Ok(about) if !about.is_file() => continue,
-                about => about?,
+                Ok(metadata) if !metadata.is_file() => continue,
+                metadata => metadata?,
             };
-            let created = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-            listed.push(Listed { name, bytes: about.len(), created: created.as_millis() as u64 });
+            let since_epoch = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+            objects.push(Listed {
+                name,
+                bytes: metadata.len(),
+                created: since_epoch.as_millis() as u64,
+            });
         }
-        Ok(listed)
+        Ok(objects)
     }
 
     fn directories(&self) -> Result<Vec<String>, StoreError> {
-        let directories = entries(&self.root)?.filter(|entry| entry.path().is_dir());
+        let directories = read_entries(&self.root)?.filter(|entry| entry.path().is_dir());
         Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
@@ -95,21 +103,29 @@ impl Store for Directory {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
-        // The directories of a timeline go with their last object.
-        let above = Path::new(name).ancestors().skip(1).filter(|it| *it != Path::new(""));
-        let _ = above.into_iter().try_for_each(|it| fs::remove_dir(self.root.join(it)));
+
+        // Remove a timeline's directories with their last object. `remove_dir` fails on the first
+        // directory that is not empty.
+        let parents = Path::new(name).ancestors().skip(1).filter(|path| *path != Path::new(""));
+        for parent in parents {
+            if fs::remove_dir(self.root.join(parent)).is_err() {
+                break;
+            }
+        }
         Ok(())
     }
 
     fn check_place(&self) -> io::Result<()> {
         let Some(MemberFiles { data_dir, .. }) = &self.member else { return Ok(()) };
-        let kind = |path: &Path| statfs(path).map(|it| it.f_type as u32);
-        let is_in_memory = |path| kind(path).map(|it| MEMORY_FILE_SYSTEMS.contains(&it));
-        let place = if self.root.canonicalize()?.starts_with(data_dir.canonicalize()?) {
+        let file_system_type = |path: &Path| statfs(path).map(|stats| stats.f_type as u32);
+        let is_in_memory =
+            |path| file_system_type(path).map(|magic| MEMORY_FILE_SYSTEMS.contains(&magic));
+
+        let problem = if self.root.canonicalize()?.starts_with(data_dir.canonicalize()?) {
             "in the data directory, and is removed with it"
         } else if is_in_memory(&self.root)? && !is_in_memory(data_dir)? {
             "in memory, and is lost on reboot"
-        } else if kind(&self.root)? == OVERLAY
+        } else if file_system_type(&self.root)? == OVERLAY_FILE_SYSTEM
             && is_same_disk(&self.root, Path::new("/"))?
             && !is_same_disk(&self.root, data_dir)?
         {
@@ -117,91 +133,100 @@ impl Store for Directory {
         } else {
             return Ok(());
         };
+
         let root = self.root.display();
-        Err(io::Error::other(format!("the archive {root} is {place}: put it on another disk")))
+        Err(io::Error::other(format!("the archive {root} is {problem}: put it on another disk")))
     }
 }
 
-impl Directory {
-    /// Writes and syncs a file, and gives it a name that nothing has.
-    fn write(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError> {
+impl DirectoryStore {
+    /// Writes and syncs a temporary file, then renames it to `name` unless that file exists.
+    fn write_new_file(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
         let path = self.root.join(name);
         let directory = path.parent().unwrap_or(&self.root);
-        self.check_presence()?;
-        create_synced(directory)?;
-        let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.root)?;
+        self.check_archive_still_exists()?;
+        create_directory_durably(directory)?;
+
+        let mut file =
+            tempfile::Builder::new().prefix(UNFINISHED_PREFIX).tempfile_in(&self.root)?;
         inherit_owner(file.as_file());
-        while io::copy(&mut from.take(PIECE_BYTES), &mut file)? > 0 {
-            self.check_room()?;
+        while io::copy(&mut reader.take(CHUNK_BYTES), &mut file)? > 0 {
+            self.check_free_space()?;
         }
         file.as_file().sync_all()?;
+
         match file.persist_noclobber(&path) {
-            Err(refused) if refused.error.kind() == ErrorKind::AlreadyExists => {
+            Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => {
                 Err(StoreError::Exists)
             }
-            Err(refused) => Err(refused.error.into()),
+            Err(failure) => Err(failure.error.into()),
             Ok(_) => Ok(mainstay_env_os::sync_directory_if_supported(directory)?),
         }
     }
 
-    /// Fails if the member has had an archive here that is gone. A new one would lie below the mount
-    /// point of a missing disk.
-    fn check_presence(&self) -> io::Result<()> {
-        let Some(MemberFiles { note, .. }) = &self.member else { return Ok(()) };
+    /// Fails if an archive that the member has seen here has disappeared. Its disk is probably not
+    /// mounted, and a new archive would be written to the file system beneath the mount point.
+    fn check_archive_still_exists(&self) -> io::Result<()> {
+        let Some(MemberFiles { note: marker_file, .. }) = &self.member else { return Ok(()) };
         let root = self.root.as_os_str().as_encoded_bytes();
-        let is_noted = fs::read(note).is_ok_and(|noted| noted == root);
+        let is_recorded = fs::read(marker_file).is_ok_and(|recorded_root| recorded_root == root);
         let is_present = self.root.join(PROBE).try_exists()?;
-        if is_noted && !is_present {
+
+        if is_recorded && !is_present {
             let root = self.root.display();
             return Err(io::Error::other(format!(
                 "the archive in {root} has disappeared: mount its disk or volume again. To begin \
                  a new archive there, create the empty file {root}/{PROBE}"
             )));
         }
-        if is_present && !is_noted {
-            // The next object tries again, and a full disk of the member must not stop the archive.
-            let _ = create_private_file(note).and_then(|mut file| {
+
+        if is_present && !is_recorded {
+            // Ignore errors: the next write retries, and archiving must continue even if the
+            // member's disk is full.
+            let _ = create_private_file(marker_file).and_then(|mut file| {
                 file.write_all(root)?;
                 file.sync_all()?;
-                mainstay_env_os::sync_directory(note.parent().unwrap_or(note))
+                mainstay_env_os::sync_directory(marker_file.parent().unwrap_or(marker_file))
             });
         }
         Ok(())
     }
 
-    /// Fails before the archive fills the disk of its member.
-    fn check_room(&self) -> io::Result<()> {
+    /// Fails if the archive shares the member's disk and that disk is nearly full.
+    fn check_free_space(&self) -> io::Result<()> {
         let Some(MemberFiles { data_dir, .. }) = &self.member else { return Ok(()) };
         let disk = statvfs(&self.root)?;
-        let [free, total] =
-            [disk.f_bavail, disk.f_blocks].map(|it| it.saturating_mul(disk.f_frsize));
-        if free < FREE_BYTES_MIN.min(total / 10) && is_same_disk(&self.root, data_dir)? {
-            let why = "the archive shares the member's disk, which is nearly full: free up space";
-            return Err(io::Error::new(ErrorKind::StorageFull, why));
+        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        if free_bytes < FREE_BYTES_MIN.min(total_bytes / 10) && is_same_disk(&self.root, data_dir)?
+        {
+            let message =
+                "the archive shares the member's disk, which is nearly full: free up space";
+            return Err(io::Error::new(ErrorKind::StorageFull, message));
         }
         Ok(())
     }
 }
 
-fn is_same_disk(one: &Path, other: &Path) -> io::Result<bool> {
-    Ok(fs::metadata(one)?.dev() == fs::metadata(other)?.dev())
+fn is_same_disk(path: &Path, other_path: &Path) -> io::Result<bool> {
+    Ok(fs::metadata(path)?.dev() == fs::metadata(other_path)?.dev())
 }
 
-/// Creates a directory and its parents, which only the owner may enter, and makes them durable.
-fn create_synced(directory: &Path) -> io::Result<()> {
+/// Creates a directory and its missing parents with owner-only permissions, and syncs them.
+fn create_directory_durably(directory: &Path) -> io::Result<()> {
     let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
-    create_synced(parent)?;
+    create_directory_durably(parent)?;
     create_private_directory(directory)?;
     mainstay_env_os::sync_directory_if_supported(parent)
 }
 
-/// Returns the entries of a directory. A missing one has none.
-fn entries(directory: &Path) -> io::Result<impl Iterator<Item = fs::DirEntry> + use<>> {
-    let all = match fs::read_dir(directory) {
+/// Returns the entries of a directory, treating a missing directory as empty.
+fn read_entries(directory: &Path) -> io::Result<impl Iterator<Item = fs::DirEntry> + use<>> {
+    let entries = match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Vec::new()
         }
-        entries => entries?.collect::<io::Result<_>>()?,
+        result => result?.collect::<io::Result<_>>()?,
     };
-    Ok(all.into_iter())
+    Ok(entries.into_iter())
 }

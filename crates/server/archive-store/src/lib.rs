@@ -1,4 +1,7 @@
-//! Opens the archive at a URL: `file://`, `s3://`, `gs://` or `az://`.
+//! Storage backends for archives, selected by URL: `file://`, `s3://`, `gs://` or `az://`.
+//!
+//! The backends store opaque objects, and leave the archive format to `mainstay-archive`. Start
+//! reading at [`open`].
 
 mod directory;
 mod remote;
@@ -12,16 +15,18 @@ use mainstay_encryption::Keys;
 
 pub use directory::MemberFiles;
 
-/// Reason why a URL names no archive. The URL is left out, because it may have a password.
+/// Why an archive URL is invalid. The message omits the URL, because it may contain a password.
 #[derive(Debug, thiserror::Error)]
+// RENAME UrlError=ArchiveUrlError
 pub enum UrlError {
-    /// The scheme is unknown, or bucket or path are missing.
+    /// The scheme is unknown, or the bucket or path is missing.
     #[error(
         "an archive URL must be file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or \
          az://CONTAINER/PATH"
     )]
+    // RENAME Form=Malformed
     Form,
-    /// The URL may have credentials, and flags are logged.
+    /// The URL may contain credentials, which would leak because flags are logged.
     #[error(
         "the URL of an archive must not contain a user or a query: put settings into \
          --archive-config"
@@ -29,14 +34,14 @@ pub enum UrlError {
     Credentials,
 }
 
-/// Returns the archive at a URL. No file is read and no request is made yet, so that a member also
-/// starts while its store is away.
+/// Opens the archive at `url`. This performs no I/O, so that a member can start while its store is
+/// unavailable.
 ///
-/// `config` has lines `NAME=VALUE` for a remote store. Without `keys`, objects are plain. A tool
-/// has no `member`.
+/// `config` is a file of `NAME=VALUE` settings for a remote store. Objects are unencrypted if
+/// `keys` has no key file. `member` is `None` if the caller is a command-line tool.
 ///
 /// # Errors
-/// The URL is invalid.
+/// Fails if the URL is malformed or may contain credentials.
 pub fn open(
     url: &str,
     config: Option<&Path>,
@@ -45,11 +50,11 @@ pub fn open(
 ) -> Result<Archive, UrlError> {
     let store: Arc<dyn Store> = match url.split_once("://").ok_or(UrlError::Form)? {
         ("file", path) if path.starts_with('/') => {
-            Arc::new(directory::Directory { root: path.into(), member })
+            Arc::new(directory::DirectoryStore { root: path.into(), member })
         }
-        (_, rest) if rest.contains(['@', '?', '#']) => return Err(UrlError::Credentials),
-        (scheme, rest) => {
-            Arc::new(remote::Remote::new(scheme, rest, config).ok_or(UrlError::Form)?)
+        (_, location) if location.contains(['@', '?', '#']) => return Err(UrlError::Credentials),
+        (scheme, location) => {
+            Arc::new(remote::RemoteStore::new(scheme, location, config).ok_or(UrlError::Form)?)
         }
     };
     Ok(Archive::new(store, keys))
@@ -60,17 +65,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_with_credentials_are_refused_without_being_quoted() {
-        let open = |url| {
-            open(url, None, Arc::new(Keys::new(None)), None).map(drop).map_err(|it| it.to_string())
+    fn open_rejects_invalid_archive_url_without_leaking_credentials() {
+        let try_open = |url| {
+            open(url, None, Arc::new(Keys::new(None)), None)
+                .map(drop)
+                .map_err(|error| error.to_string())
         };
-        for good in ["file:///backup", "s3://bucket", "gs://bucket/a/b/", "az://container/a"] {
-            assert_eq!(open(good), Ok(()), "{good}");
+        for valid_url in ["file:///backup", "s3://bucket", "gs://bucket/a/b/", "az://container/a"] {
+            assert_eq!(try_open(valid_url), Ok(()), "{valid_url}");
         }
-        for bad in
+        for invalid_url in
             ["/backup", "file://backup", "s3://", "ftp://a", "s3://me:secret@b", "s3://b?secret"]
         {
-            assert!(open(bad).is_err_and(|why| !why.contains("secret")), "{bad}");
+            assert!(
+                try_open(invalid_url).is_err_and(|message| !message.contains("secret")),
+                "{invalid_url}"
+            );
         }
     }
 }

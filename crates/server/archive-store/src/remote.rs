@@ -21,41 +21,41 @@ use tokio::runtime::Runtime;
 
 use crate::settings;
 
-/// Bytes of one request for a large object.
+/// Size of the parts in which a large object is uploaded or downloaded.
 const PART_BYTES: u64 = 8 << 20;
-/// Bytes of the first request that reads an object, of which only the head may be wanted.
+/// Size of the first read of an object. It is smaller because the caller may only need the header.
 const FIRST_PART_BYTES: u64 = 1 << 20;
-/// Time for a request without a body.
+/// Timeout for a request without a body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a body for which a request gets another second: the slowest link that works.
+/// The slowest supported transfer rate. A request's timeout grows with its body at this rate.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// Time between two trials of settings that have failed.
-const TRIAL_INTERVAL: Duration = Duration::from_secs(30);
+/// How long to wait before retrying settings that were rejected.
+const SETTINGS_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
-enum Cloud {
+enum CloudProvider {
     Aws,
     Google,
     Azure,
 }
 
-/// A store that is set up at its first request, and again when its file of settings changes.
-pub(crate) struct Remote {
-    cloud: Cloud,
+/// A cloud store whose client is created on first use, and again when the settings file changes.
+pub(crate) struct RemoteStore {
+    cloud: CloudProvider,
     /// The URL without its path.
     bucket: String,
     prefix: String,
     config: Option<PathBuf>,
-    current: Mutex<Option<Current>>,
+    active_settings: Mutex<Option<ActiveSettings>>,
 }
 
-/// The settings in force.
-struct Current {
+/// The client for the settings currently in effect.
+struct ActiveSettings {
     connection: Arc<Connection>,
-    /// The file of settings when it was last read.
+    /// Stamp of the settings file when it was last read.
     stamp: Option<FileStamp>,
-    /// When that file was refused.
-    refused: Option<Instant>,
+    /// When the settings file was rejected, if the last attempt to apply it failed.
+    rejected_at: Option<Instant>,
 }
 
 struct Connection {
@@ -63,25 +63,29 @@ struct Connection {
     runtime: Runtime,
 }
 
-impl Remote {
+impl RemoteStore {
     pub(crate) fn new(
         scheme: &str,
-        rest: &str,
+        location: &str,
         config: Option<&std::path::Path>,
-    ) -> Option<Remote> {
+    ) -> Option<RemoteStore> {
         let cloud = match scheme {
-            "s3" => Cloud::Aws,
-            "gs" => Cloud::Google,
-            "az" => Cloud::Azure,
+            "s3" => CloudProvider::Aws,
+            "gs" => CloudProvider::Google,
+            "az" => CloudProvider::Azure,
             _ => return None,
         };
-        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        (!bucket.is_empty()).then(|| Remote {
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        if bucket.is_empty() {
+            return None;
+        }
+
+        Some(RemoteStore {
             cloud,
             bucket: format!("{scheme}://{bucket}"),
             prefix: prefix.to_owned(),
             config: config.map(Into::into),
-            current: Mutex::default(),
+            active_settings: Mutex::default(),
         })
     }
 
@@ -89,79 +93,104 @@ impl Remote {
         Path::from(format!("{}/{name}", self.prefix))
     }
 
-    /// Returns the client. Changed settings replace working ones only after a request with them has
-    /// succeeded, because one edit of the file reaches all members at once.
+    /// Returns the client. New settings replace working ones only after a request with them has
+    /// succeeded, because a bad edit of the file would otherwise affect all members simultaneously.
     fn connection(&self) -> io::Result<Arc<Connection>> {
-        let (stamp, mut slot) =
-            (self.config.as_deref().and_then(FileStamp::of), self.current.lock());
-        let current = match &mut *slot {
-            Some(current) => current,
-            None => slot.insert(Current { connection: self.connect()?, stamp, refused: None }),
+        let stamp = self.config.as_deref().and_then(FileStamp::of);
+        let mut slot = self.active_settings.lock();
+        let active_settings = match &mut *slot {
+            Some(active_settings) => active_settings,
+            None => slot.insert(ActiveSettings {
+                connection: self.connect()?,
+                stamp,
+                rejected_at: None,
+            }),
         };
-        if current.stamp != stamp || current.refused.is_some_and(|at| at.elapsed() > TRIAL_INTERVAL)
-        {
-            let try_out = |it: &Connection| {
-                it.run(0, it.store.list_with_delimiter(Some(&self.path(""))))
-                    .and_then(|listed| listed.map(drop).map_err(io::Error::other))
-            };
-            let changed = self.connect().and_then(|new| match try_out(&new) {
-                Err(error) if try_out(&current.connection).is_ok() => Err(error),
-                _ => Ok(new),
-            });
-            (current.stamp, current.refused) = (stamp, changed.is_err().then(Instant::now));
-            match changed {
-                Ok(new) => current.connection = new,
+        let is_retry_due = active_settings
+            .rejected_at
+            .is_some_and(|time| time.elapsed() > SETTINGS_RETRY_INTERVAL);
+        if active_settings.stamp != stamp || is_retry_due {
+            let result = self.reconnect(&active_settings.connection);
+            active_settings.stamp = stamp;
+            active_settings.rejected_at = result.is_err().then(Instant::now);
+            match result {
+                Ok(connection) => active_settings.connection = connection,
                 Err(error) => {
                     tracing::warn!(%error, "the previous archive settings stay in use")
                 }
             }
         }
-        Ok(Arc::clone(&current.connection))
+        Ok(Arc::clone(&active_settings.connection))
+    }
+
+    /// Connects with the latest settings. Rejects them if they fail while `old_connection` works.
+    fn reconnect(&self, old_connection: &Connection) -> io::Result<Arc<Connection>> {
+        let new_connection = self.connect()?;
+        match self.probe_connection(&new_connection) {
+            Err(error) if self.probe_connection(old_connection).is_ok() => Err(error),
+            _ => Ok(new_connection),
+        }
+    }
+
+    /// Checks that `connection` works by listing the root of the archive.
+    fn probe_connection(&self, connection: &Connection) -> io::Result<()> {
+        let root = self.path("");
+        let request = connection.store.list_with_delimiter(Some(&root));
+        connection.run_request(0, request)?.map_err(io::Error::other)?;
+        Ok(())
     }
 
     fn connect(&self) -> io::Result<Arc<Connection>> {
-        let store = contain("store", || self.build()).map_err(io::Error::other)??;
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        runtime.worker_threads(1).thread_name("archive-store").on_thread_start(contain_thread);
-        Ok(Arc::new(Connection { store, runtime: runtime.enable_all().build()? }))
+        let store = contain("store", || self.build_client()).map_err(io::Error::other)??;
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.worker_threads(1).thread_name("archive-store").on_thread_start(contain_thread);
+        Ok(Arc::new(Connection { store, runtime: builder.enable_all().build()? }))
     }
 
-    /// Makes a client from the environment and the file of settings.
-    fn build(&self) -> io::Result<Box<dyn ObjectStore>> {
-        // The archiver repeats by itself, and has to notice a failure within seconds.
+    /// Builds a client from the environment and the settings file.
+    fn build_client(&self) -> io::Result<Box<dyn ObjectStore>> {
+        // Retry only briefly: the archiver has its own retries, and must notice a failure quickly.
         let retry_timeout = Duration::from_secs(5);
         let retry = RetryConfig { max_retries: 2, retry_timeout, ..RetryConfig::default() };
+
         macro_rules! build {
             ($builder:ty, $prefix:literal) => {{
                 let mut builder = <$builder>::from_env().with_url(&self.bucket).with_retry(retry);
-                // The library has one timeout for all requests. `Connection::run` has the real ones.
-                let timeout = ClientConfigKey::Timeout.as_ref().parse().map_err(io::Error::other)?;
-                builder = builder.with_config(timeout, "1h");
-                for setting in settings::read($prefix, self.config.as_deref())? {
+                // `object_store` has a single timeout for all requests, so make it irrelevant.
+                // `Connection::run_request` applies a timeout that depends on the body size.
+                let timeout_key =
+                    ClientConfigKey::Timeout.as_ref().parse().map_err(io::Error::other)?;
+                builder = builder.with_config(timeout_key, "1h");
+
+                for setting in settings::read_settings($prefix, self.config.as_deref())? {
                     match (setting.name.parse(), setting.line) {
                         (Ok(name), _) => builder = builder.with_config(name, setting.value),
+                        // An unknown environment variable may be meant for another tool.
                         (Err(_), None) => {}
                         (Err(_), Some(line)) => {
-                            return Err(io::Error::other(format!("{line} is not a valid setting for this store")));
+                            return Err(io::Error::other(format!(
+                                "{line} is not a valid setting for this store"
+                            )));
                         }
                     }
                 }
                 Box::new(builder.build().map_err(io::Error::other)?)
             }};
         }
+
         Ok(match self.cloud {
-            Cloud::Aws => build!(AmazonS3Builder, "AWS_"),
-            Cloud::Google => build!(GoogleCloudStorageBuilder, "GOOGLE_"),
-            Cloud::Azure => build!(MicrosoftAzureBuilder, "AZURE_"),
+            CloudProvider::Aws => build!(AmazonS3Builder, "AWS_"),
+            CloudProvider::Google => build!(GoogleCloudStorageBuilder, "GOOGLE_"),
+            CloudProvider::Azure => build!(MicrosoftAzureBuilder, "AZURE_"),
         })
     }
 }
 
 impl Connection {
-    /// Runs a request whose body has this many bytes. The library panics on some settings and
-    /// responses, which fails only the request.
-    fn run<T>(&self, bytes: u64, request: impl Future<Output = T>) -> io::Result<T> {
-        let timeout = REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+    /// Runs a request with a timeout that depends on `body_len`, in bytes. `object_store` panics on
+    /// some settings and responses, and such a panic fails only this request.
+    fn run_request<T>(&self, body_len: u64, request: impl Future<Output = T>) -> io::Result<T> {
+        let timeout = REQUEST_TIMEOUT + Duration::from_secs(body_len / BYTES_PER_SECOND_MIN);
         let request = async { tokio::time::timeout(timeout, request).await };
         let result =
             contain("store", || self.runtime.block_on(request)).map_err(io::Error::other)?;
@@ -169,67 +198,70 @@ impl Connection {
     }
 }
 
-fn error(error: Error) -> StoreError {
+fn to_store_error(error: Error) -> StoreError {
     match error {
         Error::AlreadyExists { .. } | Error::Precondition { .. } => StoreError::Exists,
         other => StoreError::Failed(io::Error::other(other)),
     }
 }
 
-impl Store for Remote {
+impl Store for RemoteStore {
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
         let connection = self.connection()?;
         let path = self.path(name);
         let len = bytes.len() as u64;
-        let put = connection.store.put_opts(&path, bytes.into(), PutMode::Create.into());
-        connection.run(len, put)?.map(drop).map_err(error)
+        let request = connection.store.put_opts(&path, bytes.into(), PutMode::Create.into());
+        connection.run_request(len, request)?.map(drop).map_err(to_store_error)
     }
 
-    fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError> {
-        let mut next_part = || {
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+        let mut read_next_part = || {
             let mut part = Vec::new();
-            from.take(PART_BYTES).read_to_end(&mut part).map(|_| Bytes::from(part))
+            reader.take(PART_BYTES).read_to_end(&mut part).map(|_| Bytes::from(part))
         };
-        let mut part = next_part()?;
+        let mut part = read_next_part()?;
         if (part.len() as u64) < PART_BYTES {
             return self.create(name, part);
         }
+
         let connection = self.connection()?;
         let path = self.path(name);
-        let mut upload =
-            connection.run(0, connection.store.put_multipart(&path))?.map_err(error)?;
-        let put_all = || {
+        let mut upload = connection
+            .run_request(0, connection.store.put_multipart(&path))?
+            .map_err(to_store_error)?;
+        let upload_parts = || {
             while !part.is_empty() {
-                let put = async { upload.put_part(part.into()).await };
-                connection.run(PART_BYTES, put)?.map_err(error)?;
-                part = next_part()?;
+                let request = async { upload.put_part(part.into()).await };
+                connection.run_request(PART_BYTES, request)?.map_err(to_store_error)?;
+                part = read_next_part()?;
             }
-            connection.run(PART_BYTES, upload.complete())?.map(drop).map_err(error)
+            connection.run_request(PART_BYTES, upload.complete())?.map(drop).map_err(to_store_error)
         };
-        let uploaded = put_all();
-        if uploaded.is_err() {
-            // A rule of the bucket has to remove the parts if this fails too.
-            let _ = connection.run(0, upload.abort());
+
+        let result = upload_parts();
+        if result.is_err() {
+            // If the abort fails too, a lifecycle rule on the bucket has to remove the parts.
+            let _ = connection.run_request(0, upload.abort());
         }
-        uploaded
+        result
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
         let connection = self.connection()?;
         let path = self.path(name);
-        let mut download = Download { connection, path, part: Bytes::new(), at: 0, len: 0 };
-        match download.fetch(FIRST_PART_BYTES)? {
+        let mut reader = ObjectReader { connection, path, part: Bytes::new(), offset: 0, len: 0 };
+        match reader.fetch_part(FIRST_PART_BYTES)? {
             Ok(()) => {}
             Err(Error::NotFound { .. }) => return Err(StoreError::Missing),
             // For cold storage, S3 responds with 403 and Azure with 409.
-            Err(why @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
-                return Err(StoreError::Withheld(io::Error::other(why)));
+            Err(error @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
+                return Err(StoreError::Withheld(io::Error::other(error)));
             }
-            // An empty object has no range.
-            Err(_) if download.is_empty() => {}
-            Err(failure) => return Err(io::Error::other(failure).into()),
+            // A range request for an empty object fails.
+            Err(_) if reader.is_empty() => {}
+            Err(error) => return Err(io::Error::other(error).into()),
         }
-        Ok(Box::new(download))
+        Ok(Box::new(reader))
     }
 
     fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
@@ -241,70 +273,82 @@ impl Store for Remote {
             _ => connection.store.list_with_offset(Some(&prefix), &offset),
         };
         let mut objects = objects.take(limit);
-        let mut listed = Vec::new();
-        while let Some(object) = connection.run(0, objects.next())?.transpose().map_err(error)? {
+
+        let mut listing = Vec::new();
+        while let Some(object) =
+            connection.run_request(0, objects.next())?.transpose().map_err(to_store_error)?
+        {
             let name = object.location.as_ref().get(prefix.as_ref().len() + 1..);
-            listed.push(Listed {
+            listing.push(Listed {
                 name: name.unwrap_or_default().to_owned(),
                 bytes: object.size,
                 created: object.last_modified.timestamp_millis().max(0).cast_unsigned(),
             });
         }
-        listed.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(listed)
+
+        listing.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(listing)
     }
 
     fn directories(&self) -> Result<Vec<String>, StoreError> {
         let connection = self.connection()?;
         let prefix = self.path("");
-        let listed = connection.run(0, connection.store.list_with_delimiter(Some(&prefix)))?;
-        let directories = listed.map_err(error)?.common_prefixes;
+        let listing =
+            connection.run_request(0, connection.store.list_with_delimiter(Some(&prefix)))?;
+        let directories = listing.map_err(to_store_error)?.common_prefixes;
         Ok(directories.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
         let connection = self.connection()?;
-        match connection.run(0, connection.store.delete(&self.path(name)))? {
+        match connection.run_request(0, connection.store.delete(&self.path(name)))? {
             Err(Error::NotFound { .. }) => Ok(()),
-            deleted => deleted.map_err(error),
+            result => result.map_err(to_store_error),
         }
     }
 }
 
 /// Reads an object part by part.
-struct Download {
+struct ObjectReader {
     connection: Arc<Connection>,
     path: Path,
     part: Bytes,
     /// Offset of the next part.
-    at: u64,
+    offset: u64,
     len: u64,
 }
 
-impl Download {
-    fn fetch(&mut self, bytes: u64) -> io::Result<Result<(), Error>> {
-        let Download { connection, path, .. } = &*self;
-        let options = GetOptions::new().with_range(Some(self.at..self.at + bytes));
-        let response = match connection.run(0, connection.store.get_opts(path, options))? {
+impl ObjectReader {
+    /// Fetches up to `max_len` bytes into `self.part`. The inner error is the store's response to
+    /// the request, and the outer error is a timeout or a failed transfer.
+    fn fetch_part(&mut self, max_len: u64) -> io::Result<Result<(), Error>> {
+        let ObjectReader { connection, path, .. } = &*self;
+        let options = GetOptions::new().with_range(Some(self.offset..self.offset + max_len));
+        let response = match connection.run_request(0, connection.store.get_opts(path, options))? {
             Ok(response) => response,
             Err(error) => return Ok(Err(error)),
         };
-        let len = response.meta.size;
-        let part = connection.run(bytes.min(len), response.bytes())?.map_err(io::Error::other)?;
-        (self.at, self.len, self.part) = (self.at + part.len() as u64, len, part);
+
+        let object_len = response.meta.size;
+        let part = connection
+            .run_request(max_len.min(object_len), response.bytes())?
+            .map_err(io::Error::other)?;
+        self.offset += part.len() as u64;
+        self.len = object_len;
+        self.part = part;
         Ok(Ok(()))
     }
 
     fn is_empty(&self) -> bool {
-        let about = self.connection.run(0, self.connection.store.head(&self.path));
-        matches!(about, Ok(Ok(about)) if about.size == 0)
+        let result = self.connection.run_request(0, self.connection.store.head(&self.path));
+        matches!(result, Ok(Ok(metadata)) if metadata.size == 0)
     }
 }
 
-impl Read for Download {
+impl Read for ObjectReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.part.is_empty() && self.at < self.len {
-            self.fetch(PART_BYTES)?.map_err(io::Error::other)?;
+        if self.part.is_empty() && self.offset < self.len {
+            self.fetch_part(PART_BYTES)?.map_err(io::Error::other)?;
         }
         (&mut self.part).reader().read(buffer)
     }

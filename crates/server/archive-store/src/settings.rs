@@ -1,63 +1,73 @@
-//! Settings of a remote store, from the environment and from the file of `--archive-config`.
+//! Settings of a remote store, from the environment and the `--archive-config` file.
 //!
 //! No error quotes a value, because it may be a secret.
 
 use std::io;
 use std::path::Path;
 
-/// One setting.
+/// A configuration option for `object_store`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
-    /// In lower case, as `object_store` wants it.
+    /// The name in lower case, as `object_store` expects.
     pub(crate) name: String,
     pub(crate) value: String,
-    /// `line N of FILE`, or `None` for a variable, which may belong to another program.
+    /// `line N of FILE`, or `None` for an environment variable.
     pub(crate) line: Option<String>,
 }
 
-/// Returns the variables that begin with `prefix`, and then the lines of the file.
-pub(crate) fn read(prefix: &str, file: Option<&Path>) -> io::Result<Vec<Setting>> {
-    let variable = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+/// Returns the environment variables that start with `prefix`, followed by the settings in `file`.
+pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec<Setting>> {
+    let parse_variable = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         let name = name.to_str().filter(|name| name.starts_with(prefix))?.to_lowercase();
-        // A Secret of Kubernetes that was made with `echo` ends with a newline.
+        // A Kubernetes Secret created with `echo` has a trailing newline.
         Some(Setting { name, value: value.to_str()?.trim().to_owned(), line: None })
     };
-    let mut all: Vec<Setting> = std::env::vars_os().filter_map(variable).collect();
+
+    let mut settings: Vec<Setting> = std::env::vars_os().filter_map(parse_variable).collect();
     if let Some(path) = file {
-        let named = |error| io::Error::other(format!("{}: {error}", path.display()));
-        let text = mainstay_env_os::read_file(path).map_err(named)?;
-        all.extend(parse(&String::from_utf8_lossy(&text), path)?);
+        let add_path_to_error = |error| io::Error::other(format!("{}: {error}", path.display()));
+        let contents = mainstay_env_os::read_file(path).map_err(add_path_to_error)?;
+        settings.extend(parse_settings(&String::from_utf8_lossy(&contents), path)?);
     }
-    let last_endpoint =
-        all.iter().rfind(|it| it.name.ends_with("endpoint") || it.name.ends_with("endpoint_url"));
-    match last_endpoint.filter(|it| !url::Url::parse(&it.value).is_ok_and(|url| url.has_host())) {
-        Some(Setting { name, line, .. }) => {
-            let place = line.clone().unwrap_or_else(|| name.to_uppercase());
-            Err(io::Error::other(format!(
-                "{place} needs a URL such as https://s3.example.org:9000"
-            )))
-        }
-        None => Ok(all),
+
+    let last_endpoint = settings.iter().rfind(|setting| {
+        setting.name.ends_with("endpoint") || setting.name.ends_with("endpoint_url")
+    });
+    if let Some(Setting { name, value, line }) = last_endpoint
+        && !url::Url::parse(value).is_ok_and(|url| url.has_host())
+    {
+        let location = line.clone().unwrap_or_else(|| name.to_uppercase());
+        return Err(io::Error::other(format!(
+            "{location} needs a URL such as https://s3.example.org:9000"
+        )));
     }
+    Ok(settings)
 }
 
-/// Reads lines `NAME=VALUE`, with the quotes and comments of a shell.
-fn parse(text: &str, path: &Path) -> io::Result<Vec<Setting>> {
-    let setting = |(number, line): (usize, &str)| {
-        let place = format!("line {number} of {}", path.display());
-        let wrong = || io::Error::other(format!("{place} does not have the form NAME=VALUE"));
-        let (name, rest) = line.trim_start_matches("export ").split_once('=').ok_or_else(wrong)?;
-        let value = value(rest).ok_or_else(wrong)?.to_owned();
-        Ok(Setting { name: name.trim().to_lowercase(), value, line: Some(place) })
+/// Parses `NAME=VALUE` lines with shell-style quotes and comments.
+fn parse_settings(text: &str, path: &Path) -> io::Result<Vec<Setting>> {
+    let parse_line = |(line_number, line): (usize, &str)| {
+        let location = format!("line {line_number} of {}", path.display());
+        let syntax_error =
+            || io::Error::other(format!("{location} does not have the form NAME=VALUE"));
+        let (name, raw_value) =
+            line.trim_start_matches("export ").split_once('=').ok_or_else(syntax_error)?;
+        let value = parse_value(raw_value).ok_or_else(syntax_error)?.to_owned();
+        Ok(Setting { name: name.trim().to_lowercase(), value, line: Some(location) })
     };
-    let lines = (1..).zip(text.lines().map(str::trim));
-    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(setting).collect()
+
+    let numbered_lines = (1..).zip(text.lines().map(str::trim));
+    numbered_lines
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+        .map(parse_line)
+        .collect()
 }
 
-fn value(text: &str) -> Option<&str> {
-    let Some(quote) = text.trim_start().chars().next().filter(|it| ['"', '\''].contains(it)) else {
-        let comment = text.find(" #").into_iter().chain(text.find("\t#")).min();
-        return Some(text[..comment.unwrap_or(text.len())].trim());
+/// Strips quotes and a trailing comment. Returns `None` if the quoting is invalid.
+fn parse_value(text: &str) -> Option<&str> {
+    let Some(quote) = text.trim_start().chars().next().filter(|c| ['"', '\''].contains(c)) else {
+        let comment_start = text.find(" #").into_iter().chain(text.find("\t#")).min();
+        return Some(text[..comment_start.unwrap_or(text.len())].trim());
     };
     let (value, rest) = text.trim_start()[1..].split_once(quote)?;
     (rest.is_empty() || rest.trim_start().starts_with('#')).then_some(value)
@@ -68,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_quotes_are_those_of_a_shell() {
-        for (text, wanted) in [
+    fn parse_value_handles_shell_quotes_and_comments() {
+        for (text, expected) in [
             ("https://a   # for other servers than Amazon's", Some("https://a")),
             ("a#b", Some("a#b")),
             (" \"a # b\" # c", Some("a # b")),
@@ -78,17 +88,17 @@ mod tests {
             ("\"open", None),
             ("'a' b", None),
         ] {
-            assert_eq!(value(text), wanted, "{text}");
+            assert_eq!(parse_value(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn a_wrong_endpoint_is_named_by_its_line() {
+    fn invalid_endpoint_error_reports_line_but_not_value() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for wrong in ["localhost", "minio:9000", "127.0.0.1:9000", "http://a:90000"] {
-            std::fs::write(&file, format!("# store\nAWS_ENDPOINT={wrong}\n")).unwrap();
-            let error = read("NO_VARIABLE_", Some(file.path())).unwrap_err().to_string();
-            assert!(error.starts_with("line 2 of ") && !error.contains(wrong), "{error}");
+        for endpoint in ["localhost", "minio:9000", "127.0.0.1:9000", "http://a:90000"] {
+            std::fs::write(&file, format!("# store\nAWS_ENDPOINT={endpoint}\n")).unwrap();
+            let error = read_settings("NO_VARIABLE_", Some(file.path())).unwrap_err().to_string();
+            assert!(error.starts_with("line 2 of ") && !error.contains(endpoint), "{error}");
         }
     }
 }
