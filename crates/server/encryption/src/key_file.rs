@@ -1,4 +1,4 @@
-//! The key file, which has the form of the `providers` of Kubernetes' `EncryptionConfiguration`.
+//! The key file, which uses the `providers` format of Kubernetes' `EncryptionConfiguration`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,69 +11,74 @@ use crate::stanzas::Key;
 
 /// Reason why no key is available.
 #[derive(Debug, thiserror::Error)]
+// RENAME KeyError=EncryptionKeyError
 pub enum KeyError {
     /// The key file cannot be read.
     #[error("the key file {path} cannot be read: {1}", path = .0.display())]
     Read(PathBuf, io::Error),
-    /// The key file has another form. The text of the parser could quote a key, so it is left out.
+    /// The key file is malformed. The parser's message is omitted because it could quote a key.
     #[error(
         "the key file {} is invalid: it needs `providers`, a list of `aesgcm` with `keys`, `kms` \
          with `apiVersion: v2`, `name` and a `unix://` `endpoint`, and `identity`",
         .0.display()
     )]
+    // RENAME Form=Malformed
     Form(PathBuf),
-    /// A secret has another length.
+    /// A secret is not 32 bytes of base64-encoded data.
     #[error(
         "the secret of key {1:?} in {path} must be 32 bytes in base64: head -c 32 /dev/urandom | base64",
         path = .0.display()
     )]
+    // RENAME Secret=InvalidSecret
     Secret(PathBuf, String),
-    /// A KMS plugin does not answer, or refuses.
+    /// A KMS plugin did not respond, or returned an error.
     #[error("the KMS plugin {name:?} at {endpoint} failed: {why}")]
     Plugin {
-        /// Its name in the key file.
+        /// The plugin's name in the key file.
         name: String,
-        /// Its socket.
+        /// The URL of the plugin's socket.
         endpoint: String,
-        /// Its own words, or those of the connection.
+        /// The error from the plugin or the connection.
+        // RENAME why=cause
         why: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The file was encrypted with other keys, which have these names.
     #[error("no key in the key file can decrypt it; it needs {}", .0.join(" or "))]
+    // RENAME NoKey=NoMatchingKey
     NoKey(Vec<String>),
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    providers: Vec<Provider>,
+struct KeyFile {
+    providers: Vec<ProviderConfig>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Provider {
-    aesgcm: Option<Aes>,
-    kms: Option<Kms>,
-    identity: Option<Identity>,
+struct ProviderConfig {
+    aesgcm: Option<AesGcmConfig>,
+    kms: Option<KmsConfig>,
+    identity: Option<IdentityConfig>,
 }
 
 #[derive(Deserialize)]
-struct Identity {}
+struct IdentityConfig {}
 
 #[derive(Deserialize)]
-struct Aes {
-    keys: Vec<Secret>,
+struct AesGcmConfig {
+    keys: Vec<NamedSecret>,
 }
 
 #[derive(Deserialize)]
-struct Secret {
+struct NamedSecret {
     name: String,
     secret: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Kms {
+struct KmsConfig {
     api_version: String,
     name: String,
     endpoint: String,
@@ -81,46 +86,50 @@ struct Kms {
 
 /// The content of a key file.
 #[derive(Default)]
-pub(crate) struct Providers {
+pub(crate) struct KeyProviders {
     pub(crate) keys: Vec<(String, Key)>,
     pub(crate) plugins: Vec<Plugin>,
-    /// Whether `identity` is listed.
-    pub(crate) reads_plain: bool,
-    /// Whether `identity` comes first.
-    pub(crate) writes_plain: bool,
+    /// Whether unencrypted data is accepted, because `identity` is listed.
+    pub(crate) reads_plaintext: bool,
+    /// Whether data is written unencrypted, because `identity` is the first provider.
+    pub(crate) writes_plaintext: bool,
 }
 
-impl Providers {
-    pub(crate) fn plain() -> Providers {
-        Providers { reads_plain: true, writes_plain: true, ..Providers::default() }
+impl KeyProviders {
+    // RENAME plain=identity_only
+    pub(crate) fn plain() -> KeyProviders {
+        KeyProviders { reads_plaintext: true, writes_plaintext: true, ..KeyProviders::default() }
     }
 
-    pub(crate) fn read(path: &Path) -> Result<Providers, KeyError> {
+    pub(crate) fn read(path: &Path) -> Result<KeyProviders, KeyError> {
         let bytes =
-            mainstay_env_os::read_file(path).map_err(|it| KeyError::Read(path.into(), it))?;
-        let form = || KeyError::Form(path.into());
-        let file: File =
-            serde_saphyr::from_str(&String::from_utf8_lossy(&bytes)).map_err(|_| form())?;
-        let writes_plain = file.providers.first().ok_or_else(form)?.identity.is_some();
-        let mut all = Providers { writes_plain, ..Providers::default() };
+            mainstay_env_os::read_file(path).map_err(|error| KeyError::Read(path.into(), error))?;
+        let malformed_error = || KeyError::Form(path.into());
+        let file: KeyFile = serde_saphyr::from_str(&String::from_utf8_lossy(&bytes))
+            .map_err(|_| malformed_error())?;
+
+        let writes_plaintext =
+            file.providers.first().ok_or_else(malformed_error)?.identity.is_some();
+        let mut providers = KeyProviders { writes_plaintext, ..KeyProviders::default() };
         for provider in file.providers {
             match (provider.aesgcm, provider.kms, provider.identity) {
                 (Some(aes), None, None) if !aes.keys.is_empty() => {
-                    for Secret { name, secret } in aes.keys {
-                        let key = base64::decode(secret.as_bytes()).and_then(|it| Key::new(&it));
-                        let key = key.ok_or_else(|| KeyError::Secret(path.into(), name.clone()))?;
-                        all.keys.push((name, key));
+                    for NamedSecret { name, secret } in aes.keys {
+                        let key = base64::decode(secret.as_bytes())
+                            .and_then(|bytes| Key::new(&bytes))
+                            .ok_or_else(|| KeyError::Secret(path.into(), name.clone()))?;
+                        providers.keys.push((name, key));
                     }
                 }
                 (None, Some(kms), None)
                     if kms.api_version == "v2" && kms.endpoint.starts_with("unix://") =>
                 {
-                    all.plugins.push(Plugin::new(kms.name, kms.endpoint));
+                    providers.plugins.push(Plugin::new(kms.name, kms.endpoint));
                 }
-                (None, None, Some(_)) => all.reads_plain = true,
-                _ => return Err(form()),
+                (None, None, Some(_)) => providers.reads_plaintext = true,
+                _ => return Err(malformed_error()),
             }
         }
-        Ok(all)
+        Ok(providers)
     }
 }

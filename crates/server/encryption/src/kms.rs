@@ -1,7 +1,8 @@
-//! A client of a KMS v2 plugin of Kubernetes (`k8s.io/kms/apis/v2/api.proto`).
+//! Client for Kubernetes KMS v2 plugins (`k8s.io/kms/apis/v2/api.proto`).
 //!
-//! The plugin encrypts one data key for each process and each of its own keys. So a plugin that
-//! goes away later stops nothing, and a restore makes few calls.
+//! A process has the plugin encrypt one data key, and reuses it until the plugin rotates its own
+//! key. Encryption therefore continues if the plugin becomes unavailable later, and a restore needs
+//! only a few calls.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,12 +18,12 @@ use tonic_prost::ProstCodec;
 use crate::key_file::KeyError;
 use crate::stanzas::Key;
 
-/// Time for a connection and a call.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two questions whether the plugin has a new key, as in kube-apiserver.
+/// Timeout for connecting to the plugin and completing one call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the plugin is polled for a key rotation, as in kube-apiserver.
 const STATUS_INTERVAL: Duration = Duration::from_secs(60);
-/// Decrypted data keys that are kept.
-const KEYS_KEPT_MAX: usize = 64;
+/// Maximum number of decrypted data keys in the cache.
+const CACHED_KEYS_MAX: usize = 64;
 
 #[derive(Clone, Message)]
 pub(crate) struct StatusResponse {
@@ -67,83 +68,97 @@ pub(crate) struct DecryptResponse {
 }
 
 /// The data key for new files.
-struct Current {
+struct DataKey {
+    /// The request that makes the plugin decrypt `key`. It is stored in each file's header.
     request: DecryptRequest,
     key: Key,
-    checked: Instant,
+    /// When the plugin was last polled for a key rotation.
+    checked_at: Instant,
 }
 
+// RENAME Plugin=KmsPlugin
 pub(crate) struct Plugin {
     pub(crate) name: String,
     endpoint: String,
-    current: Mutex<Option<Current>>,
-    /// Data keys by the encoded request that has decrypted them.
-    decrypted: Mutex<BTreeMap<Vec<u8>, Key>>,
+    active_key: Mutex<Option<DataKey>>,
+    /// Decrypted data keys, indexed by their encoded `DecryptRequest`.
+    key_cache: Mutex<BTreeMap<Vec<u8>, Key>>,
 }
 
 impl Plugin {
     pub(crate) fn new(name: String, endpoint: String) -> Plugin {
-        Plugin { name, endpoint, current: Mutex::default(), decrypted: Mutex::default() }
+        Plugin { name, endpoint, active_key: Mutex::default(), key_cache: Mutex::default() }
     }
 
     /// Returns the data key for a new file, with the encoded request that decrypts it.
     pub(crate) fn data_key(&self) -> Result<(Vec<u8>, Key), KeyError> {
-        let mut slot = self.current.lock();
-        let current = match &mut *slot {
-            Some(current) => current,
-            None => slot.insert(self.new_data_key()?),
+        let mut slot = self.active_key.lock();
+        let active_key = match &mut *slot {
+            Some(active_key) => active_key,
+            None => slot.insert(self.generate_data_key()?),
         };
-        if current.checked.elapsed() >= STATUS_INTERVAL {
-            current.checked = Instant::now();
-            let renewed = self.call("Status", ()).and_then(|status: StatusResponse| {
-                (status.key_id != current.request.key_id).then(|| self.new_data_key()).transpose()
-            });
-            match renewed {
-                Ok(new) => new.into_iter().for_each(|new| *current = new),
+
+        if active_key.checked_at.elapsed() >= STATUS_INTERVAL {
+            active_key.checked_at = Instant::now();
+            match self.renew_if_rotated(&active_key.request.key_id) {
+                Ok(Some(new_key)) => *active_key = new_key,
+                Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "the previous data key stays in use"),
             }
         }
-        Ok((current.request.encode_to_vec(), current.key.clone()))
+        Ok((active_key.request.encode_to_vec(), active_key.key.clone()))
     }
 
-    fn new_data_key(&self) -> Result<Current, KeyError> {
-        let plaintext = random::<32>().to_vec();
-        let request =
-            EncryptRequest { plaintext: plaintext.clone(), uid: hex::encode(random::<16>()) };
-        let uid = request.uid.clone();
-        let EncryptResponse { ciphertext, key_id, annotations } = self.call("Encrypt", request)?;
+    /// Generates a new data key if the plugin no longer uses the key `key_id`.
+    fn renew_if_rotated(&self, key_id: &str) -> Result<Option<DataKey>, KeyError> {
+        let status: StatusResponse = self.call("Status", ())?;
+        if status.key_id == key_id {
+            return Ok(None);
+        }
+        self.generate_data_key().map(Some)
+    }
+
+    fn generate_data_key(&self) -> Result<DataKey, KeyError> {
+        let plaintext = random_bytes::<32>().to_vec();
+        let uid = hex::encode(random_bytes::<16>());
+        let encrypt_request = EncryptRequest { plaintext: plaintext.clone(), uid: uid.clone() };
+        let EncryptResponse { ciphertext, key_id, annotations } =
+            self.call("Encrypt", encrypt_request)?;
+
+        // Test decryption now, or an encrypt-only KMS key would go unnoticed until a restore.
         let request = DecryptRequest { ciphertext, uid, key_id, annotations };
-        // A key that may only encrypt would be noticed at the restore.
-        let again: DecryptResponse = self.call("Decrypt", request.clone())?;
-        let key = Key::new(&plaintext).filter(|_| again.plaintext == plaintext);
-        let key = key.ok_or_else(|| {
-            self.error("it returned different bytes when decrypting a key".into())
-        })?;
-        Ok(Current { request, key, checked: Instant::now() })
+        let response: DecryptResponse = self.call("Decrypt", request.clone())?;
+        let key =
+            Key::new(&plaintext).filter(|_| response.plaintext == plaintext).ok_or_else(|| {
+                self.plugin_error("it returned different bytes when decrypting a key".into())
+            })?;
+        Ok(DataKey { request, key, checked_at: Instant::now() })
     }
 
     /// Returns the data key of a file, or `None` if the request in its header is damaged.
-    pub(crate) fn decrypt(&self, encoded: &[u8]) -> Result<Option<Key>, KeyError> {
-        if let Some(key) = self.decrypted.lock().get(encoded) {
+    pub(crate) fn decrypt(&self, encoded_request: &[u8]) -> Result<Option<Key>, KeyError> {
+        if let Some(key) = self.key_cache.lock().get(encoded_request) {
             return Ok(Some(key.clone()));
         }
-        let Ok(request) = DecryptRequest::decode(encoded) else { return Ok(None) };
+
+        let Ok(request) = DecryptRequest::decode(encoded_request) else { return Ok(None) };
         let response: DecryptResponse = self.call("Decrypt", request)?;
         let Some(key) = Key::new(&response.plaintext) else { return Ok(None) };
-        let mut decrypted = self.decrypted.lock();
-        if decrypted.len() >= KEYS_KEPT_MAX {
-            decrypted.clear();
+
+        let mut key_cache = self.key_cache.lock();
+        if key_cache.len() >= CACHED_KEYS_MAX {
+            key_cache.clear();
         }
-        decrypted.insert(encoded.to_vec(), key.clone());
+        key_cache.insert(encoded_request.to_vec(), key.clone());
         Ok(Some(key))
     }
 
-    fn call<Q: Message + 'static, A: Message + Default + 'static>(
+    fn call<Request: Message + 'static, Response: Message + Default + 'static>(
         &self,
         method: &str,
-        request: Q,
-    ) -> Result<A, KeyError> {
-        let call = async {
+        request: Request,
+    ) -> Result<Response, KeyError> {
+        let rpc = async {
             let client = Client::connect(&self.endpoint, &Options::default()).await?;
             let mut grpc = tonic::client::Grpc::new(client.transport());
             grpc.ready().await?;
@@ -152,25 +167,27 @@ impl Plugin {
                 grpc.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
             Ok(response.map_err(|status| status.message().to_owned())?.into_inner())
         };
-        let run = || {
+        let block_on_rpc = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(async { tokio::time::timeout(TIMEOUT, call).await })?
+            runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, rpc).await })?
         };
-        // The caller may be within another runtime.
+
+        // Use a separate thread, because `block_on` panics if the caller is inside another runtime.
         let result = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, || contain("kms", run))?;
+            let thread =
+                std::thread::Builder::new().spawn_scoped(scope, || contain("kms", block_on_rpc))?;
             thread.join().expect("the panic is contained")?
         });
-        result.map_err(|why| self.error(why))
+        result.map_err(|cause| self.plugin_error(cause))
     }
 
-    fn error(&self, why: Box<dyn std::error::Error + Send + Sync>) -> KeyError {
-        KeyError::Plugin { name: self.name.clone(), endpoint: self.endpoint.clone(), why }
+    fn plugin_error(&self, cause: Box<dyn std::error::Error + Send + Sync>) -> KeyError {
+        KeyError::Plugin { name: self.name.clone(), endpoint: self.endpoint.clone(), why: cause }
     }
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    rand::fill(&mut bytes).expect("the system has random numbers");
+    rand::fill(&mut bytes).expect("the system RNG is available");
     bytes
 }

@@ -1,7 +1,11 @@
-//! Encrypts archives and snapshot files in the format of [age](https://age-encryption.org/v1).
+//! Encrypts archives and snapshot files in the [age](https://age-encryption.org/v1) format.
 //!
-//! age draws a key for each file. Every key of the key file wraps that key in a stanza of the
-//! header, so any one of them opens the file. Only a holder of such a key can make a file.
+//! age generates a random key for each file. Every key in the key file wraps that file key in its
+//! own header stanza, so any one of them can decrypt the file. The keys are symmetric, so only
+//! someone who holds one can create a valid file.
+//!
+//! The crate works on byte streams, and knows neither what they contain nor where they are stored.
+//! Start reading at [`Keys`].
 
 mod key_file;
 mod kms;
@@ -17,60 +21,70 @@ use mainstay_env_os::ReloadedFiles;
 use parking_lot::Mutex;
 
 pub use key_file::KeyError;
-use key_file::Providers;
-use stanzas::{Unwrapper, Wrapper};
+use key_file::KeyProviders;
+use stanzas::{FileKeyUnwrapper, FileKeyWrapper};
 
 /// The first bytes of an encrypted file.
 const MAGIC: &[u8] = b"age-encryption.org/";
 /// Maximum length of a header. A KMS plugin may return 32 KiB of annotations.
 const HEADER_BYTES_MAX: u64 = 256 << 10;
 
-/// Returns whether a file begins as an encrypted one does.
+/// Returns whether the file starts with the age magic bytes.
 ///
 /// # Errors
-/// The file cannot be read.
+/// Fails if the file cannot be read.
 pub fn is_encrypted(path: &Path) -> io::Result<bool> {
-    let mut start = Vec::new();
-    std::fs::File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;
-    Ok(start == MAGIC)
+    let mut prefix = Vec::new();
+    std::fs::File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut prefix)?;
+    Ok(prefix == MAGIC)
 }
 
-/// The keys of a file, which is read again when it changes.
+/// The encryption keys from a key file, which is reloaded when it changes.
+// RENAME Keys=EncryptionKeys
 pub struct Keys {
-    /// `None` stands for a file with only `identity`.
+    /// `None` is equivalent to a key file that lists only `identity`.
     path: Option<PathBuf>,
-    loaded: Mutex<Option<(ReloadedFiles, Arc<Providers>)>>,
+    cache: Mutex<Option<(ReloadedFiles, Arc<KeyProviders>)>>,
 }
 
-/// A writer that encrypts, or that passes plain bytes on if `identity` is the first provider.
-pub struct Writer<W: Write>(Result<StreamWriter<W>, W>);
+/// A writer that encrypts its input, or passes it through if `identity` is the first provider.
+// RENAME Writer=EncryptingWriter
+pub struct Writer<W: Write>(WriterMode<W>);
+
+enum WriterMode<W: Write> {
+    Encrypted(StreamWriter<W>),
+    Plaintext(W),
+}
 
 impl Keys {
-    /// Reads nothing yet. Without a path, data is plain.
+    /// Creates keys that are loaded from `path` on first use. Without a path, nothing is encrypted.
     pub fn new(path: Option<&Path>) -> Keys {
-        Keys { path: path.map(Path::to_owned), loaded: Mutex::default() }
+        Keys { path: path.map(Path::to_owned), cache: Mutex::default() }
     }
 
-    /// Reads the key file.
+    /// Loads the key file now, so that errors are reported before the keys are needed.
     ///
     /// # Errors
-    /// The file cannot be read, or is invalid.
+    /// Fails if the file is unreadable or invalid, unless an earlier version is already loaded.
     pub fn check(&self) -> Result<(), KeyError> {
         self.providers().map(drop)
     }
 
-    fn providers(&self) -> Result<Arc<Providers>, KeyError> {
-        let Some(path) = &self.path else { return Ok(Arc::new(Providers::plain())) };
-        let mut loaded = self.loaded.lock();
-        match &mut *loaded {
+    fn providers(&self) -> Result<Arc<KeyProviders>, KeyError> {
+        let Some(path) = &self.path else { return Ok(Arc::new(KeyProviders::plain())) };
+
+        let mut cache = self.cache.lock();
+        match &mut *cache {
             None => {
-                let first = (ReloadedFiles::new([path]), Arc::new(Providers::read(path)?));
-                Ok(Arc::clone(&loaded.insert(first).1))
+                let file = ReloadedFiles::new([path]);
+                let providers = Arc::new(KeyProviders::read(path)?);
+                *cache = Some((file, Arc::clone(&providers)));
+                Ok(providers)
             }
             Some((file, providers)) => {
-                match file.reload(|| Providers::read(path)) {
+                match file.reload(|| KeyProviders::read(path)) {
                     None => {}
-                    Some(Ok(new)) => *providers = Arc::new(new),
+                    Some(Ok(new_providers)) => *providers = Arc::new(new_providers),
                     Some(Err(error)) => tracing::warn!(%error, "the previous keys stay in use"),
                 }
                 Ok(Arc::clone(providers))
@@ -78,34 +92,39 @@ impl Keys {
         }
     }
 
-    /// Returns a writer that encrypts. [`Writer::finish`] has to end it.
+    /// Returns a writer that encrypts to `output`. The caller must call [`Writer::finish`].
     ///
     /// # Errors
-    /// The key file or a KMS plugin gives no key, or the header cannot be written.
-    pub fn writer<W: Write>(&self, to: W) -> io::Result<Writer<W>> {
+    /// Fails if the key file or a KMS plugin provides no key, or if the header cannot be written.
+    pub fn writer<W: Write>(&self, output: W) -> io::Result<Writer<W>> {
         let providers = self.providers().map_err(io::Error::other)?;
-        if providers.writes_plain {
-            return Ok(Writer(Err(to)));
+        if providers.writes_plaintext {
+            return Ok(Writer(WriterMode::Plaintext(output)));
         }
-        let wrapper = Wrapper::new(&providers).map_err(io::Error::other)?;
-        let encryptor = age::Encryptor::with_recipients(std::iter::once(&wrapper as _));
-        Ok(Writer(Ok(encryptor.map_err(io::Error::other)?.wrap_output(to)?)))
+
+        let wrapper = FileKeyWrapper::new(&providers).map_err(io::Error::other)?;
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&wrapper as _))
+            .map_err(io::Error::other)?;
+        Ok(Writer(WriterMode::Encrypted(encryptor.wrap_output(output)?)))
     }
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the last chunk, without which the file counts as cut off.
+    /// Writes the final chunk, without which the file is considered truncated.
     ///
     /// # Errors
-    /// The write fails.
+    /// Fails if the underlying writer fails.
     pub fn finish(self) -> io::Result<W> {
-        self.0.map_or_else(Ok, StreamWriter::finish)
+        match self.0 {
+            WriterMode::Encrypted(writer) => writer.finish(),
+            WriterMode::Plaintext(writer) => Ok(writer),
+        }
     }
 
     fn inner(&mut self) -> &mut dyn Write {
         match &mut self.0 {
-            Ok(encrypting) => encrypting,
-            Err(plain) => plain,
+            WriterMode::Encrypted(writer) => writer,
+            WriterMode::Plaintext(writer) => writer,
         }
     }
 }
@@ -123,56 +142,68 @@ impl<W: Write> Write for Writer<W> {
 impl Cipher for Keys {
     fn encrypt(
         &self,
-        to: &mut dyn Write,
-        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+        output: &mut dyn Write,
+        write_plaintext: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut writer = self.writer(to)?;
-        fill(&mut writer)?;
+        let mut writer = self.writer(output)?;
+        write_plaintext(&mut writer)?;
         writer.finish().map(drop)
     }
 
-    fn decrypt<'a>(&self, mut from: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>> {
-        let invalid = |why: &str| io::Error::new(ErrorKind::InvalidData, why);
-        let locked = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
+    fn decrypt<'a>(&self, mut input: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>> {
+        let invalid_data = |message: &str| io::Error::new(ErrorKind::InvalidData, message);
+        let permission_denied =
+            |message: &str| io::Error::new(ErrorKind::PermissionDenied, message);
         let providers = self.providers().map_err(io::Error::other)?;
-        let mut start = Vec::new();
-        from.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start)?;
-        let has_header = start.windows(5).any(|bytes| bytes == b"\n--- ");
-        let is_short = MAGIC.starts_with(&start);
-        let is_plain = !start.starts_with(MAGIC);
-        let whole = Cursor::new(start).chain(from);
-        match (is_plain, &self.path) {
-            (true, _) if providers.reads_plain => return Ok(Box::new(whole)),
-            (true, _) if is_short => return Err(invalid("it is truncated")),
-            // Otherwise a writer of the store could replace encrypted objects by its own.
+
+        let mut prefix = Vec::new();
+        input.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut prefix)?;
+        let has_complete_header = prefix.windows(5).any(|bytes| bytes == b"\n--- ");
+        let is_truncated = MAGIC.starts_with(&prefix);
+        let is_plaintext = !prefix.starts_with(MAGIC);
+        let full_input = Cursor::new(prefix).chain(input);
+
+        match (is_plaintext, &self.path) {
+            (true, _) if providers.reads_plaintext => return Ok(Box::new(full_input)),
+            (true, _) if is_truncated => return Err(invalid_data("it is truncated")),
+            // Otherwise, anyone with write access to the store could substitute forged objects.
             (true, _) => {
-                return Err(locked("it is not encrypted, and the key file lacks `identity`"));
+                return Err(permission_denied(
+                    "it is not encrypted, and the key file lacks `identity`",
+                ));
             }
-            (false, None) => return Err(locked("it is encrypted, and no key file is given")),
-            (false, Some(_)) if !has_header => return Err(invalid("its header is incomplete")),
+            (false, None) => {
+                return Err(permission_denied("it is encrypted, and no key file is given"));
+            }
+            (false, Some(_)) if !has_complete_header => {
+                return Err(invalid_data("its header is incomplete"));
+            }
             (false, Some(_)) => {}
         }
-        let unwrapper = Unwrapper::new(&providers);
-        let plain = age::Decryptor::new_buffered(io::BufReader::new(whole))
+
+        let unwrapper = FileKeyUnwrapper::new(&providers);
+        let result = age::Decryptor::new_buffered(io::BufReader::new(full_input))
             .and_then(|decryptor| decryptor.decrypt(std::iter::once(&unwrapper as _)));
-        match (plain, unwrapper.into_failure()) {
-            (Ok(plain), _) => Ok(Box::new(plain)),
-            (Err(_), Some(failure @ KeyError::NoKey(_))) => Err(locked(&failure.to_string())),
+        match (result, unwrapper.into_failure()) {
+            (Ok(reader), _) => Ok(Box::new(reader)),
+            (Err(_), Some(failure @ KeyError::NoKey(_))) => {
+                Err(permission_denied(&failure.to_string()))
+            }
             (Err(_), Some(failure)) => Err(io::Error::other(failure)),
-            (Err(error), None) => Err(invalid(&error.to_string())),
+            (Err(error), None) => Err(invalid_data(&error.to_string())),
         }
     }
 
     fn key_names(&self) -> io::Result<Vec<String>> {
         let providers = self.providers().map_err(io::Error::other)?;
-        if providers.writes_plain {
+        if providers.writes_plaintext {
             return Ok(Vec::new());
         }
-        Ok(Wrapper::new(&providers).map_err(io::Error::other)?.key_names())
+        Ok(FileKeyWrapper::new(&providers).map_err(io::Error::other)?.key_names())
     }
 
-    fn key_names_in(&self, start: &[u8]) -> Vec<String> {
-        if start.starts_with(MAGIC) { stanzas::key_names_in(start) } else { Vec::new() }
+    fn key_names_in(&self, prefix: &[u8]) -> Vec<String> {
+        if prefix.starts_with(MAGIC) { stanzas::key_names_in(prefix) } else { Vec::new() }
     }
 }
 

@@ -6,99 +6,114 @@ use prost::Message as _;
 use super::*;
 use crate::kms::{DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse};
 
-const A: &str =
+const KEY_A: &str =
     "- aesgcm: {keys: [{name: a, secret: AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=}]}\n";
-const B: &str =
+const KEY_B: &str =
     "- aesgcm: {keys: [{name: b, secret: BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBA=}]}\n";
 const IDENTITY: &str = "- identity: {}\n";
 
-fn keys(providers: &[&str]) -> (Keys, tempfile::TempPath) {
+/// Writes a temporary key file, which is deleted when the returned path is dropped.
+fn create_key_file(providers: &[&str]) -> (Keys, tempfile::TempPath) {
     let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     std::fs::write(&path, format!("providers:\n{}", providers.concat())).unwrap();
     (Keys::new(Some(&path)), path)
 }
 
-fn encrypt(keys: &Keys, plain: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stored = Vec::new();
-    keys.encrypt(&mut stored, &mut |to| to.write_all(plain)).map(|()| stored)
+fn encrypt(keys: &Keys, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+    let mut ciphertext = Vec::new();
+    keys.encrypt(&mut ciphertext, &mut |writer| writer.write_all(plaintext))?;
+    Ok(ciphertext)
 }
 
-fn decrypt(keys: &Keys, stored: &[u8]) -> io::Result<Vec<u8>> {
-    let mut plain = Vec::new();
-    keys.decrypt(Box::new(stored))?.read_to_end(&mut plain).map(|_| plain)
+fn decrypt(keys: &Keys, ciphertext: &[u8]) -> io::Result<Vec<u8>> {
+    let mut plaintext = Vec::new();
+    keys.decrypt(Box::new(ciphertext))?.read_to_end(&mut plaintext)?;
+    Ok(plaintext)
+}
+
+fn encrypt_with(providers: &[&str], plaintext: &[u8]) -> io::Result<Vec<u8>> {
+    let (keys, _file) = create_key_file(providers);
+    encrypt(&keys, plaintext)
+}
+
+fn decrypt_with(providers: &[&str], ciphertext: &[u8]) -> io::Result<Vec<u8>> {
+    let (keys, _file) = create_key_file(providers);
+    decrypt(&keys, ciphertext)
 }
 
 #[test]
-fn any_listed_key_opens_a_file_and_no_other() {
-    let stored = encrypt(&keys(&[A, B]).0, b"opensesame").unwrap();
-    assert!(!stored.windows(10).any(|bytes| bytes == b"opensesame"));
-    for one in [A, B] {
-        assert_eq!(decrypt(&keys(&[one]).0, &stored).unwrap(), b"opensesame");
+fn decrypt_accepts_any_listed_key_and_rejects_others() {
+    let ciphertext = encrypt_with(&[KEY_A, KEY_B], b"opensesame").unwrap();
+    assert!(!ciphertext.windows(10).any(|bytes| bytes == b"opensesame"));
+    for provider in [KEY_A, KEY_B] {
+        assert_eq!(decrypt_with(&[provider], &ciphertext).unwrap(), b"opensesame");
     }
-    let refused = decrypt(&keys(&[B]).0, &encrypt(&keys(&[A]).0, b"x").unwrap()).unwrap_err();
-    assert_eq!(
-        refused.to_string(),
-        r#"no key in the key file can decrypt it; it needs aesgcm "a""#
-    );
-    assert!(decrypt(&Keys::new(None), &stored).is_err());
+
+    let error = decrypt_with(&[KEY_B], &encrypt_with(&[KEY_A], b"x").unwrap()).unwrap_err();
+    assert_eq!(error.to_string(), r#"no key in the key file can decrypt it; it needs aesgcm "a""#);
+    assert!(decrypt(&Keys::new(None), &ciphertext).is_err());
 }
 
 #[test]
-fn plain_data_needs_identity() {
-    assert!(decrypt(&keys(&[A]).0, b"plain").is_err());
-    assert_eq!(decrypt(&keys(&[A, IDENTITY]).0, b"plain").unwrap(), b"plain");
-    assert_ne!(encrypt(&keys(&[A, IDENTITY]).0, b"plain").unwrap(), b"plain");
-    assert_eq!(encrypt(&keys(&[IDENTITY, A]).0, b"plain").unwrap(), b"plain");
+fn plaintext_requires_identity_provider() {
+    assert!(decrypt_with(&[KEY_A], b"plain").is_err());
+    assert_eq!(decrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
+    assert_ne!(encrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
+    assert_eq!(encrypt_with(&[IDENTITY, KEY_A], b"plain").unwrap(), b"plain");
     assert!(encrypt(&Keys::new(Some(Path::new("/missing"))), b"plain").is_err());
 }
 
 #[test]
-fn every_change_and_every_cut_is_noticed() {
-    let (keys, _file) = keys(&[A]);
-    let stored = encrypt(&keys, b"some bytes").unwrap();
-    for at in 0..stored.len() {
-        let mut flipped = stored.clone();
-        flipped[at] ^= 4;
-        assert!(
-            decrypt(&keys, &flipped).is_err() && decrypt(&keys, &stored[..at]).is_err(),
-            "{at}"
-        );
+fn decrypt_detects_bit_flip_or_truncation_at_any_offset() {
+    let (keys, _file) = create_key_file(&[KEY_A]);
+    let ciphertext = encrypt(&keys, b"some bytes").unwrap();
+
+    for offset in 0..ciphertext.len() {
+        let mut corrupted_ciphertext = ciphertext.clone();
+        corrupted_ciphertext[offset] ^= 4;
+        assert!(decrypt(&keys, &corrupted_ciphertext).is_err(), "bit flip at {offset}");
+        assert!(decrypt(&keys, &ciphertext[..offset]).is_err(), "truncation at {offset}");
     }
 }
 
 #[test]
-fn a_changed_file_is_read_and_a_broken_one_is_not() {
-    let (rotated, path) = keys(&[A]);
-    rotated.check().unwrap();
-    std::fs::write(&path, format!("providers:\n{B}{IDENTITY}")).unwrap();
-    rotated.check().unwrap();
+fn key_file_reload_applies_valid_change_and_ignores_invalid_one() {
+    let (rotated_keys, path) = create_key_file(&[KEY_A]);
+    rotated_keys.check().unwrap();
+    std::fs::write(&path, format!("providers:\n{KEY_B}{IDENTITY}")).unwrap();
+    rotated_keys.check().unwrap();
+
     std::fs::write(&path, "providers: [{aesgcm: {keys: [{name: c, secret: hunter2}]}}]").unwrap();
-    assert_eq!(decrypt(&keys(&[B]).0, &encrypt(&rotated, b"x").unwrap()).unwrap(), b"x");
+    assert_eq!(decrypt_with(&[KEY_B], &encrypt(&rotated_keys, b"x").unwrap()).unwrap(), b"x");
+
     let error = Keys::new(Some(&path)).check().unwrap_err().to_string();
     assert!(error.contains("32 bytes") && !error.contains("hunter2"), "{error}");
 }
 
-/// Answers the calls of one connection. The cipher reverses the bytes.
+/// Serves one connection as a fake KMS plugin, which "encrypts" by reversing the bytes.
 async fn serve_plugin(socket: tokio::net::UnixStream) -> Option<()> {
     let mut connection = h2::server::handshake(socket).await.ok()?;
     loop {
-        let (request, mut respond) = connection.accept().await?.ok()?;
+        let (request, mut responder) = connection.accept().await?.ok()?;
         tokio::spawn(async move {
             let (head, mut body) = request.into_parts();
+            // Skip the gRPC frame header.
             let message = body.data().await?.ok()?.split_off(5);
-            let reversed = |bytes: Vec<u8>| bytes.into_iter().rev().collect();
+
+            let reverse_bytes = |bytes: Vec<u8>| bytes.into_iter().rev().collect();
             let response = if head.uri.path() == "/v2.KeyManagementService/Encrypt" {
-                let ciphertext = reversed(EncryptRequest::decode(message).ok()?.plaintext);
+                let ciphertext = reverse_bytes(EncryptRequest::decode(message).ok()?.plaintext);
                 EncryptResponse { ciphertext, key_id: "1".into(), ..Default::default() }
                     .encode_to_vec()
             } else {
-                let plaintext = reversed(DecryptRequest::decode(message).ok()?.ciphertext);
+                let plaintext = reverse_bytes(DecryptRequest::decode(message).ok()?.ciphertext);
                 DecryptResponse { plaintext }.encode_to_vec()
             };
-            let mut framed = vec![0];
-            framed.put_u32(response.len() as u32);
-            let mut stream = respond.send_response(http::Response::new(()), false).ok()?;
-            stream.send_data(Bytes::from([framed, response].concat()), false).ok()?;
+
+            let mut frame_header = vec![0];
+            frame_header.put_u32(response.len() as u32);
+            let mut stream = responder.send_response(http::Response::new(()), false).ok()?;
+            stream.send_data(Bytes::from([frame_header, response].concat()), false).ok()?;
             let status = (http::HeaderName::from_static("grpc-status"), 0.into());
             stream.send_trailers([status].into_iter().collect()).ok()
         });
@@ -106,13 +121,14 @@ async fn serve_plugin(socket: tokio::net::UnixStream) -> Option<()> {
 }
 
 #[test]
-fn a_plugin_is_needed_once_and_its_absence_is_no_damage() {
+fn kms_outage_allows_encryption_and_is_not_reported_as_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("kms.sock");
-    let kms = format!(
+    let kms_provider = format!(
         "- kms: {{apiVersion: v2, name: vault, endpoint: 'unix://{}'}}\n",
         socket.display()
     );
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let listener = runtime.block_on(async { tokio::net::UnixListener::bind(&socket) }).unwrap();
     runtime.spawn(async move {
@@ -120,13 +136,20 @@ fn a_plugin_is_needed_once_and_its_absence_is_no_damage() {
             tokio::spawn(serve_plugin(socket));
         }
     });
-    let (writer, _file) = keys(&[&kms]);
-    assert_eq!(decrypt(&keys(&[&kms]).0, &encrypt(&writer, b"x").unwrap()).unwrap(), b"x");
+
+    let (writer_keys, _file) = create_key_file(&[&kms_provider]);
+    assert_eq!(
+        decrypt_with(&[&kms_provider], &encrypt(&writer_keys, b"x").unwrap()).unwrap(),
+        b"x"
+    );
+
     // Every release must read this file (docs/stability.md).
-    let released = include_bytes!("../testdata/kms-0.1.0.age");
-    assert_eq!(decrypt(&keys(&[&kms]).0, released).unwrap(), b"kept");
+    let released_file = include_bytes!("../testdata/kms-0.1.0.age");
+    assert_eq!(decrypt_with(&[&kms_provider], released_file).unwrap(), b"kept");
+
+    // Stop the plugin. The writer still has its data key, but a new reader cannot obtain it.
     drop(runtime);
-    let error = decrypt(&keys(&[&kms]).0, &encrypt(&writer, b"y").unwrap()).unwrap_err();
+    let error = decrypt_with(&[&kms_provider], &encrypt(&writer_keys, b"y").unwrap()).unwrap_err();
     assert!(
         error.kind() != ErrorKind::InvalidData && error.to_string().contains("vault"),
         "{error}"
