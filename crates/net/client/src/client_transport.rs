@@ -1,4 +1,4 @@
-//! Transport of the generated clients: one connection, or a cluster's member that answers.
+//! The transport under the generated stubs: a single connection, or a cluster with failover.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,24 +22,26 @@ pub struct ClientTransport(pub(crate) TransportKind);
 pub(crate) enum TransportKind {
     /// One endpoint, and the token for its calls.
     SingleEndpoint(Channel, TokenCell),
-    /// The first member that answers.
+    /// Several endpoints, of which the first to respond is used.
     Cluster(Cluster),
 }
 
 impl ClientTransport {
-    pub(crate) async fn connect_to_one(
+    pub(crate) async fn connect_to_endpoint(
         endpoint: &str,
         options: &Options,
     ) -> Result<ClientTransport, ConnectError> {
-        let channel = connect::channel(endpoint, options).await?;
-        let shown = TokenCell::default();
+        let channel = connect::open_channel(endpoint, options).await?;
+
+        let token_cell = TokenCell::default();
         let login: Option<&Login> = options.login.as_ref();
         if let Some(login) = login
             && let Some(token) = authenticate(channel.clone(), login).await?
         {
-            shown.set(&token)?;
+            token_cell.set(&token)?;
         }
-        Ok(ClientTransport(TransportKind::SingleEndpoint(channel, shown)))
+
+        Ok(ClientTransport(TransportKind::SingleEndpoint(channel, token_cell)))
     }
 }
 
@@ -61,10 +63,10 @@ impl Service<Request<Body>> for ClientTransport {
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
         match &mut self.0 {
-            TransportKind::SingleEndpoint(channel, shown) => {
-                shown.add_to(request.headers_mut());
-                let answer = channel.call(request);
-                Box::pin(async move { Ok(answer.await?) })
+            TransportKind::SingleEndpoint(channel, token_cell) => {
+                token_cell.add_to(request.headers_mut());
+                let response_future = channel.call(request);
+                Box::pin(async move { Ok(response_future.await?) })
             }
             TransportKind::Cluster(cluster) => {
                 let cluster = cluster.clone();

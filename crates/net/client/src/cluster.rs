@@ -1,11 +1,11 @@
-//! Calls to a cluster with several endpoints: each one goes to a member that answers.
+//! Failover between the endpoints of a cluster.
 //!
-//! All endpoints are dialed in turn. The next dial starts when one has failed, or after
-//! [`Options::attempt_delay`]. The first connection whose HTTP/2 SETTINGS arrive is used until it
-//! fails.
+//! Endpoints are dialed in order. The next attempt starts as soon as one fails, or after
+//! [`Options::attempt_delay`]. The first connection to receive the server's HTTP/2 SETTINGS frame
+//! is used until it fails.
 //!
-//! - A call moves to the next endpoint when no member can have received it. A read also moves when
-//!   its reply is lost.
+//! - A call fails over to the next endpoint if no member can have received it. A read also fails
+//!   over if its response is lost.
 //! - A write that may have been applied is never sent again.
 //! - When the cluster rejects a token, the client logs in again (clientv3, `retry_interceptor.go`).
 
@@ -27,52 +27,53 @@ use tonic::{Code, Status};
 use tower_service::Service as _;
 
 use crate::connect::{ConnectError, connect_ready};
-use crate::first_frame::causes;
+use crate::first_frame::format_error_chain;
 use crate::login::{TokenCell, authenticate};
 use crate::{Login, Options};
 
-/// Pause between two rounds over all endpoints.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before retrying once every endpoint has been tried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Errors of a token that has expired or is outdated (etcd's `rpctypes`).
+// Error messages that indicate an expired, stale or missing token (etcd's `rpctypes`).
 const INVALID_TOKEN: &str = mainstay_grpc::errors::INVALID_AUTH_TOKEN.text;
-const OLD_REVISION: &str = mainstay_grpc::errors::AUTH_OLD_REVISION.text;
-const NO_USER: &str = mainstay_grpc::errors::USER_EMPTY.text;
+const AUTH_OLD_REVISION: &str = mainstay_grpc::errors::AUTH_OLD_REVISION.text;
+const USER_EMPTY: &str = mainstay_grpc::errors::USER_EMPTY.text;
 
 pub(crate) type CallError = Box<dyn std::error::Error + Send + Sync>;
 type CallResult = Result<Response<Body>, CallError>;
 
-/// Connection to the members of a cluster, which all clones share.
+/// A connection to a cluster that fails over between its members. Shared by all clones.
 #[derive(Clone)]
-pub(crate) struct Cluster(Arc<Shared>);
+// RENAME Cluster=ClusterChannel
+pub(crate) struct Cluster(Arc<ClusterInner>);
 
-struct Shared {
+struct ClusterInner {
     endpoints: Vec<String>,
     options: Options,
-    /// Timeout of the search for a member, and of all attempts of one call.
+    /// Time limit for finding a reachable member, and for the retries of one call.
     timeout: Duration,
     token: TokenCell,
-    state: Mutex<State>,
+    state: Mutex<ConnectionState>,
 }
 
 #[derive(Default)]
-struct State {
-    link: Option<Link>,
+struct ConnectionState {
+    connection: Option<MemberConnection>,
     /// Index of the endpoint that is dialed first.
-    next: usize,
+    next_endpoint: usize,
     /// Number of logins so far.
-    logins: u64,
+    login_count: u64,
     /// Set when a member has rejected the token: the next call logs in.
     must_log_in: bool,
 }
 
-/// Connection to the member in use.
+/// The connection to the member that currently receives the calls.
 #[derive(Clone)]
-struct Link {
+struct MemberConnection {
     channel: Channel,
-    endpoint: usize,
-    /// Number of the login whose token this connection uses. Each connection has another number.
-    login: u64,
+    endpoint_index: usize,
+    /// Sequence number of the login that issued the token. Also identifies the connection.
+    login_id: u64,
 }
 
 impl fmt::Debug for Cluster {
@@ -90,102 +91,117 @@ pub fn is_transient(status: &Status) -> bool {
 }
 
 impl Cluster {
-    /// Connects to the first member that answers, and logs in.
+    /// Connects to the first member that responds, and logs in.
     ///
     /// # Errors
-    /// No member answers within `timeout`, or the login is refused.
+    /// Fails if no member responds within `timeout`, or if the login is rejected.
     pub(crate) async fn connect(
         endpoints: &[String],
         options: &Options,
         timeout: Duration,
     ) -> Result<Cluster, ConnectError> {
-        let cluster = Cluster(Arc::new(Shared {
+        let cluster = Cluster(Arc::new(ClusterInner {
             endpoints: endpoints.to_vec(),
             options: options.clone(),
             timeout,
             token: TokenCell::default(),
             state: Mutex::default(),
         }));
-        cluster.link().await?;
+        cluster.ensure_connected().await?;
         Ok(cluster)
     }
 
-    /// Returns the connection in use, or connects to the next member that answers.
-    async fn link(&self) -> Result<Link, ConnectError> {
-        let end = Instant::now() + self.0.timeout;
+    /// Returns the current connection, after reconnecting or logging in again if necessary.
+    async fn ensure_connected(&self) -> Result<MemberConnection, ConnectError> {
+        let deadline = Instant::now() + self.0.timeout;
         let mut state = self.0.state.lock().await;
-        if let Some(link) = state.link.as_ref().filter(|_| !state.must_log_in) {
-            return Ok(link.clone());
+        if !state.must_log_in
+            && let Some(connection) = &state.connection
+        {
+            return Ok(connection.clone());
         }
-        let mut failed = EndpointErrors::default();
+
+        let mut errors = EndpointErrors::default();
         loop {
-            let reached = match state.link.take() {
-                Some(link) => Ok((link.endpoint, link.channel)),
-                None => self.dial_first(state.next, end, &mut failed).await,
+            let dial_result = match state.connection.take() {
+                Some(connection) => Ok((connection.endpoint_index, connection.channel)),
+                None => self.dial_any_endpoint(state.next_endpoint, deadline, &mut errors).await,
             };
-            match reached {
-                Ok((endpoint, channel)) => match self.log_in(&channel, end).await {
+            match dial_result {
+                Ok((endpoint_index, channel)) => match self.log_in(&channel, deadline).await {
                     Ok(()) => {
-                        state.logins += 1;
+                        state.login_count += 1;
                         state.must_log_in = false;
-                        let link = Link { channel, endpoint, login: state.logins };
-                        state.link = Some(link.clone());
-                        return Ok(link);
+                        let login_id = state.login_count;
+                        let connection = MemberConnection { channel, endpoint_index, login_id };
+                        state.connection = Some(connection.clone());
+                        return Ok(connection);
                     }
                     Err(status) if is_transient(&status) => {
-                        failed.record(&self.0.endpoints[endpoint], status.message().to_owned());
-                        state.next = endpoint + 1;
+                        let endpoint = &self.0.endpoints[endpoint_index];
+                        errors.record(endpoint, status.message().to_owned());
+                        state.next_endpoint = endpoint_index + 1;
                     }
                     Err(status) => return Err(status.into()),
                 },
-                Err(Some(fatal)) => return Err(fatal),
+                Err(Some(permanent_error)) => return Err(permanent_error),
                 Err(None) => {}
             }
-            if Instant::now() + ROUND_PAUSE >= end {
-                return Err(ConnectError::Unreachable(failed.0));
+
+            if Instant::now() + RETRY_DELAY >= deadline {
+                return Err(ConnectError::Unreachable(errors.0));
             }
-            sleep(ROUND_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Dials all endpoints from `next` on, until one answers. The error is `None` when a later
-    /// attempt may succeed.
-    async fn dial_first(
+    /// Dials the endpoints starting at `first_index`, and returns the index and channel of the
+    /// first one to respond. Returns `Err(None)` if a later attempt may succeed.
+    async fn dial_any_endpoint(
         &self,
-        next: usize,
-        end: Instant,
-        failed: &mut EndpointErrors,
+        first_index: usize,
+        deadline: Instant,
+        errors: &mut EndpointErrors,
     ) -> Result<(usize, Channel), Option<ConnectError>> {
-        let count = self.0.endpoints.len();
-        let mut waiting = (0..count).map(|n| (next + n) % count);
-        let mut dialled = JoinSet::new();
-        let mut last = None;
-        let mut is_passing = false;
+        let endpoint_count = self.0.endpoints.len();
+        let mut undialed_indexes =
+            (0..endpoint_count).map(|offset| (first_index + offset) % endpoint_count);
+        let mut attempts = JoinSet::new();
+        let mut last_error = None;
+        let mut has_transient_error = false;
+
         loop {
-            if let Some(at) = waiting.next() {
-                let endpoint = self.0.endpoints[at].clone();
+            if let Some(index) = undialed_indexes.next() {
+                let endpoint = self.0.endpoints[index].clone();
                 let options = self.0.options.clone();
-                dialled.spawn(async move { (at, connect_ready(&endpoint, &options, end).await) });
+                attempts.spawn(async move {
+                    (index, connect_ready(&endpoint, &options, deadline).await)
+                });
             }
-            let left = end.saturating_duration_since(Instant::now());
-            // Every attempt is over at `end`, and then names the addresses that were silent.
-            let wait = if waiting.len() > 0 {
-                self.0.options.attempt_delay.min(left)
+
+            let remaining_time = deadline.saturating_duration_since(Instant::now());
+            // After the last dial no timeout is needed: each attempt gives up at `deadline`
+            // by itself, with an error that lists the unresponsive addresses.
+            let next_dial_delay = if undialed_indexes.len() > 0 {
+                self.0.options.attempt_delay.min(remaining_time)
             } else {
                 Duration::MAX
             };
-            match timeout(wait, dialled.join_next()).await {
-                Ok(Some(Ok((at, Ok(channel))))) => return Ok((at, channel)),
-                Ok(Some(Ok((at, Err(error))))) => {
-                    failed.record_error(&self.0.endpoints[at], &error, Instant::now() >= end);
-                    is_passing |= error.is_transient();
-                    last = Some(error);
+
+            match timeout(next_dial_delay, attempts.join_next()).await {
+                Ok(Some(Ok((index, Ok(channel))))) => return Ok((index, channel)),
+                Ok(Some(Ok((index, Err(error))))) => {
+                    let is_past_deadline = Instant::now() >= deadline;
+                    errors.record_error(&self.0.endpoints[index], &error, is_past_deadline);
+                    has_transient_error |= error.is_transient();
+                    last_error = Some(error);
                 }
-                // A task of the client has panicked.
-                Ok(Some(Err(error))) => failed.record("the client", error.to_string()),
-                // All endpoints have failed. An invalid file or endpoint fails again, so only other
-                // errors are worth a retry.
-                Ok(None) => return Err(last.filter(|_| !is_passing)),
+                // The dial task panicked.
+                Ok(Some(Err(error))) => errors.record("the client", error.to_string()),
+                // All endpoints failed. An invalid file or endpoint would fail again, so
+                // retry only if at least one error was transient.
+                Ok(None) => return Err(last_error.filter(|_| !has_transient_error)),
+                // The delay elapsed, so dial the next endpoint in parallel.
                 Err(_) => {}
             }
         }
@@ -193,15 +209,18 @@ impl Cluster {
 
     /// Requests a token if the login has a password. Some members accept a connection but never
     /// reply, so each endpoint gets only a share of the time.
-    async fn log_in(&self, channel: &Channel, end: Instant) -> Result<(), Status> {
+    async fn log_in(&self, channel: &Channel, deadline: Instant) -> Result<(), Status> {
         let Some(login) = &self.0.options.login else { return Ok(()) };
-        let endpoints = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
-        let share = end.saturating_duration_since(Instant::now()) / endpoints.max(1);
-        let late = |_| {
-            Err(Status::unavailable("the member did not respond to the authentication request"))
+
+        let endpoint_count = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
+        let remaining_time = deadline.saturating_duration_since(Instant::now());
+        let login_timeout = remaining_time / endpoint_count.max(1);
+        let Ok(result) = timeout(login_timeout, authenticate(channel.clone(), login)).await else {
+            let message = "the member did not respond to the authentication request";
+            return Err(Status::unavailable(message));
         };
-        let token = timeout(share, authenticate(channel.clone(), login)).await;
-        match token.unwrap_or_else(late)? {
+
+        match result? {
             Some(token) => self.0.token.set(&token),
             None => {
                 self.0.token.clear();
@@ -210,134 +229,146 @@ impl Cluster {
         }
     }
 
-    /// Gives up this connection, if it is still in use.
-    async fn drop_link(&self, link: &Link) {
+    /// Makes the next call use another endpoint, unless `connection` was already replaced.
+    async fn discard_connection(&self, connection: &MemberConnection) {
         let mut state = self.0.state.lock().await;
-        if state.link.as_ref().is_some_and(|used| used.login == link.login) {
-            state.link = None;
-            state.next = link.endpoint + 1;
+        if state.connection.as_ref().is_some_and(|current| current.login_id == connection.login_id)
+        {
+            state.connection = None;
+            state.next_endpoint = connection.endpoint_index + 1;
         }
     }
 
-    /// Returns whether a new login can replace the token that `status` rejects. If so, the next
-    /// call logs in.
-    async fn needs_new_login(&self, status: &Status, shown: Option<u64>) -> bool {
-        // Without a name and a password there is no login, and no other token.
+    /// Makes the next call log in again if that can fix the error `status`, and returns whether
+    /// it can. `login_id` identifies the login whose token was rejected, if known.
+    async fn try_schedule_login(&self, status: &Status, login_id: Option<u64>) -> bool {
+        // A new token can only be obtained with both a user name and a password.
         let has_password = matches!(&self.0.options.login, Some(Login::Password { user, password })
             if !user.is_empty() && !password.is_empty());
         match status.message() {
-            INVALID_TOKEN | NO_USER if has_password => {}
-            // Users who are identified by their certificate have no token, but their auth revision
-            // gets old, too.
-            OLD_REVISION if !matches!(self.0.options.login, Some(Login::Token(_))) => {}
+            INVALID_TOKEN | USER_EMPTY if has_password => {}
+            // Users authenticated by certificate have no token, but their requests can
+            // still carry a stale auth revision.
+            AUTH_OLD_REVISION if !matches!(self.0.options.login, Some(Login::Token(_))) => {}
             _ => return false,
         }
+
         let mut state = self.0.state.lock().await;
         // Another call may have logged in meanwhile.
-        state.must_log_in |= shown.is_none_or(|shown| shown == state.logins);
+        state.must_log_in |= login_id.is_none_or(|login_id| login_id == state.login_count);
         true
     }
 
-    /// Returns whether a stream that ended with `status` may be reopened, with a new token or at
+    /// Returns whether a stream that failed with `status` may be reopened, with a new token or on
     /// the next endpoint.
     pub(crate) async fn can_resume(&self, status: &Status) -> bool {
-        if self.needs_new_login(status, None).await {
+        if self.try_schedule_login(status, None).await {
             return true;
         }
+
         if is_transient(status) {
-            let link = self.0.state.lock().await.link.clone();
-            if let Some(link) = link {
-                self.drop_link(&link).await;
+            let connection = self.0.state.lock().await.connection.clone();
+            if let Some(connection) = connection {
+                self.discard_connection(&connection).await;
             }
             return true;
         }
         false
     }
 
-    async fn send(&self, link: &Link, mut request: Request<Body>) -> CallResult {
+    async fn send(&self, connection: &MemberConnection, mut request: Request<Body>) -> CallResult {
         self.0.token.add_to(request.headers_mut());
-        let mut channel = link.channel.clone();
+        let mut channel = connection.channel.clone();
         poll_fn(|context| channel.poll_ready(context)).await?;
         Ok(channel.call(request).await?)
     }
 
-    /// Sends a call to a member.
+    /// Sends a call to the current member, retrying it where that is safe.
     pub(crate) async fn call(&self, request: Request<Body>) -> CallResult {
         let (parts, body) = request.into_parts();
         if is_client_stream(parts.uri.path()) {
             // Later messages of the stream do not exist yet, so the call cannot be repeated.
-            let link = self.link().await.map_err(status)?;
-            let answer = self.send(&link, Request::from_parts(parts, body)).await;
-            if answer.is_err() {
-                self.drop_link(&link).await;
+            let connection = self.ensure_connected().await.map_err(into_call_error)?;
+            let result = self.send(&connection, Request::from_parts(parts, body)).await;
+            if result.is_err() {
+                self.discard_connection(&connection).await;
             }
-            return answer;
+            return result;
         }
+
         let message = body.collect().await?.to_bytes();
-        self.repeat(&parts, &message).await
+        self.call_with_retries(&parts, &message).await
     }
 
-    /// Repeats a call until it succeeds or fails for good.
-    async fn repeat(&self, parts: &Parts, message: &Bytes) -> CallResult {
-        let reads = is_read(parts.uri.path(), message);
-        // The time limit starts with the first failure, because some calls run long before they
-        // fail.
-        let mut attempt = 0;
-        let mut end = None;
+    /// Retries a call until it succeeds, fails permanently or runs out of time.
+    async fn call_with_retries(&self, parts: &Parts, message: &Bytes) -> CallResult {
+        let is_read_only = is_read(parts.uri.path(), message);
+        let mut attempt_count = 0;
+        // The retry timeout starts at the first failure, because some calls run for a long time
+        // before they fail.
+        let mut deadline = None;
+
         loop {
-            let link = self.link().await.map_err(status)?;
+            let connection = self.ensure_connected().await.map_err(into_call_error)?;
             let body = Body::new(Full::new(message.clone()));
-            let answer = self.send(&link, Request::from_parts(parts.clone(), body)).await;
-            if Instant::now() >= *end.get_or_insert_with(|| Instant::now() + self.0.timeout) {
-                return answer;
+            let result = self.send(&connection, Request::from_parts(parts.clone(), body)).await;
+            if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + self.0.timeout) {
+                return result;
             }
-            attempt += 1;
-            let has_others = attempt < self.0.endpoints.len();
-            let goes_on = match &answer {
-                Err(error) => reads || was_never_sent(error.as_ref()),
-                Ok(_) => false,
+
+            attempt_count += 1;
+            let has_untried_endpoints = attempt_count < self.0.endpoints.len();
+            // A call that the server rejects outright has its status in the response headers.
+            let status = result
+                .as_ref()
+                .ok()
+                .and_then(|response| Status::from_header_map(response.headers()));
+            let is_unavailable = status.as_ref().map(Status::code) == Some(Code::Unavailable);
+            let should_fail_over = match &result {
+                Err(error) => is_read_only || was_never_sent(error.as_ref()),
+                Ok(_) => is_read_only && has_untried_endpoints && is_unavailable,
             };
-            let refusal = answer.as_ref().ok().and_then(|a| Status::from_header_map(a.headers()));
-            let is_idle = |status: &Status| status.code() == Code::Unavailable;
-            if goes_on || reads && has_others && refusal.as_ref().is_some_and(is_idle) {
-                self.drop_link(&link).await;
+
+            if should_fail_over {
+                self.discard_connection(&connection).await;
             } else {
-                let Some(refusal) = refusal else { return answer };
-                if !self.needs_new_login(&refusal, Some(link.login)).await {
-                    return answer;
+                let Some(status) = status else { return result };
+                if !self.try_schedule_login(&status, Some(connection.login_id)).await {
+                    return result;
                 }
             }
-            if attempt > self.0.endpoints.len() {
-                sleep(ROUND_PAUSE).await;
+
+            if attempt_count > self.0.endpoints.len() {
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Last error of each endpoint.
+/// The most recent error for each endpoint, as `(endpoint, message)` pairs.
 #[derive(Default)]
 struct EndpointErrors(Vec<(String, String)>);
 
 impl EndpointErrors {
-    fn record(&mut self, endpoint: &str, why: String) {
-        match self.0.iter_mut().find(|(known, _)| known == endpoint) {
-            Some((_, last)) => *last = why,
-            None => self.0.push((endpoint.to_owned(), why)),
+    fn record(&mut self, endpoint: &str, message: String) {
+        match self.0.iter_mut().find(|(name, _)| name == endpoint) {
+            Some((_, last_message)) => *last_message = message,
+            None => self.0.push((endpoint.to_owned(), message)),
         }
     }
 
-    /// Records an error. A timeout, or an attempt that `is_cut_short`, does not replace an earlier,
-    /// more precise error.
-    fn record_error(&mut self, endpoint: &str, error: &ConnectError, is_cut_short: bool) {
-        let is_known = self.0.iter().any(|(known, _)| known == endpoint);
-        if !is_known || !(is_cut_short || matches!(error, ConnectError::NoReply)) {
+    /// Records an error, except that a timeout never replaces an earlier, more specific error.
+    fn record_error(&mut self, endpoint: &str, error: &ConnectError, is_past_deadline: bool) {
+        let has_earlier_error = self.0.iter().any(|(name, _)| name == endpoint);
+        let is_timeout = is_past_deadline || matches!(error, ConnectError::NoReply);
+        if !has_earlier_error || !is_timeout {
             self.record(endpoint, error.to_string());
         }
     }
 }
 
-/// Converts the error of a call that reached no member.
-fn status(error: ConnectError) -> CallError {
+/// Converts a connection failure into the gRPC status that the caller sees.
+fn into_call_error(error: ConnectError) -> CallError {
     match error {
         ConnectError::Refused(status) => status.into(),
         error => {
@@ -350,14 +381,15 @@ fn status(error: ConnectError) -> CallError {
 
 /// Returns whether the error proves that no member has received the call.
 fn was_never_sent(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        // Hyper cancels only calls that it has not begun to write.
+    let mut cause = Some(error);
+    while let Some(error) = cause {
+        // hyper only cancels requests that it has not started writing.
         if error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
-            || error.downcast_ref::<crate::connect::Closed>().is_some()
+            || error.downcast_ref::<crate::connect::ConnectionClosed>().is_some()
         {
             return true;
         }
+
         // With REFUSED_STREAM the server has not processed the call (RFC 9113, 8.7).
         if let Some(error) = error.downcast_ref::<h2::Error>()
             && error.is_remote()
@@ -365,7 +397,8 @@ fn was_never_sent(error: &(dyn std::error::Error + 'static)) -> bool {
         {
             return true;
         }
-        next = error.source();
+
+        cause = error.source();
     }
     false
 }
@@ -377,8 +410,9 @@ fn is_client_stream(path: &str) -> bool {
 
 /// Returns whether a call is a read, which may be repeated.
 fn is_read(path: &str, message: &[u8]) -> bool {
-    /// The prefix of a message in gRPC: one byte of flags and four of length.
-    const EMPTY: [u8; 5] = [0; 5];
+    /// An empty gRPC message: just the prefix of one flag byte and four length bytes.
+    const EMPTY_MESSAGE: [u8; 5] = [0; 5];
+
     let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
         return false;
     };
@@ -387,7 +421,7 @@ fn is_read(path: &str, message: &[u8]) -> bool {
         "etcdserverpb.Lease" => matches!(method, "LeaseTimeToLive" | "LeaseLeases"),
         "etcdserverpb.Cluster" => method == "MemberList",
         // An alarm request without fields lists the active alarms.
-        "etcdserverpb.Maintenance" if method == "Alarm" => message == EMPTY,
+        "etcdserverpb.Maintenance" if method == "Alarm" => message == EMPTY_MESSAGE,
         "etcdserverpb.Maintenance" => {
             matches!(method, "Status" | "Hash" | "HashKV" | "Snapshot")
         }
@@ -405,8 +439,8 @@ impl ConnectError {
     }
 
     /// Formats an error without tonic's wrapping, and with all of its causes.
-    pub(crate) fn plain(error: &tonic::transport::Error) -> String {
-        std::error::Error::source(error).map_or_else(|| error.to_string(), causes)
+    pub(crate) fn format_transport_error(error: &tonic::transport::Error) -> String {
+        std::error::Error::source(error).map_or_else(|| error.to_string(), format_error_chain)
     }
 }
 

@@ -28,56 +28,62 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::Options;
 use crate::cluster::CallError;
-use crate::encrypted::{Encrypted, explain};
-use crate::first_frame::{FirstFrame, SettingsResult, causes};
+use crate::encrypted::{EncryptedStream, explain_tls_error};
+use crate::first_frame::{SettingsDetector, SettingsResult, format_error_chain};
 
 /// Minimum interval of HTTP/2 pings, as in Go's client. etcd closes connections that ping too often
 /// (`--grpc-keepalive-min-time`, 5 s by default).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// Reason why a connection failed.
+/// An error that occurred while connecting or logging in.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The endpoint's text is invalid.
+    /// The endpoint could not be parsed.
     #[error("endpoint {0:?} is not host:port or a URL with http, https, unix or unixs")]
+    // RENAME Endpoint=InvalidEndpoint
     Endpoint(String),
     /// The endpoint has no TLS, and [`Options::requires_tls`] is set.
     #[error(
         "no credentials are sent to {0}, because it does not use TLS and the given endpoints do"
     )]
+    // RENAME Plain=TlsRequired
     Plain(String),
     /// A certificate or key file cannot be used.
     #[error("{path}: {why}")]
     File {
-        /// The file.
+        /// Path of the certificate or key file.
         path: PathBuf,
-        /// The reason.
+        /// Why the file could not be read or used.
+        // RENAME why=reason
         why: String,
     },
-    /// The server refused the login.
+    /// The server rejected the login.
     #[error("{}", .0.message())]
+    // RENAME Refused=LoginRejected
     Refused(#[from] tonic::Status),
-    /// No reply arrived in time.
+    /// The server did not respond in time.
     #[error("no answer in time")]
+    // RENAME NoReply=TimedOut
     NoReply,
     /// Connecting failed, or the connection broke before the server had replied.
-    #[error("{}", causes(.0))]
+    #[error("{}", format_error_chain(.0))]
+    // RENAME Lost=Io
     Lost(#[from] std::io::Error),
-    /// Connecting failed in the transport.
-    #[error("{}", ConnectError::plain(.0))]
+    /// tonic could not establish the channel.
+    #[error("{}", ConnectError::format_transport_error(.0))]
     Transport(#[from] tonic::transport::Error),
-    /// No endpoint can be used. Each endpoint comes with its error.
-    #[error("no endpoint can be used{}", listed(.0))]
+    /// All endpoints failed. Contains an `(endpoint, error message)` pair for each.
+    #[error("no endpoint can be used{}", format_endpoint_errors(.0))]
     Unreachable(Vec<(String, String)>),
 }
 
-fn listed(failed: &[(String, String)]) -> String {
-    failed.iter().map(|(endpoint, why)| format!("; {endpoint}: {why}")).collect()
+fn format_endpoint_errors(errors: &[(String, String)]) -> String {
+    errors.iter().map(|(endpoint, message)| format!("; {endpoint}: {message}")).collect()
 }
 
-/// Address of an endpoint.
+/// A parsed endpoint: the address to dial, and whether to use TLS.
 #[derive(Clone, Debug)]
-struct Target {
+struct DialTarget {
     address: Address,
     tls: bool,
 }
@@ -88,16 +94,16 @@ enum Address {
     Unix(PathBuf),
 }
 
-impl Target {
-    /// Returns the `:authority` of requests. For a unix socket this is the last part of its path,
-    /// as in Go's client, or `localhost` if that part is no valid host.
+impl DialTarget {
+    /// Returns the `:authority` for requests. For a unix socket this is its file name, as in
+    /// Go's client, or `localhost` if the file name is not a valid host.
     fn authority(&self) -> String {
         match &self.address {
             Address::Tcp { host, port } => format!("{host}:{port}"),
             Address::Unix(path) => {
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-                let fits = name.parse::<http::uri::Authority>().is_ok();
-                if fits { name } else { "localhost" }.to_owned()
+                let is_valid_host = name.parse::<http::uri::Authority>().is_ok();
+                if is_valid_host { name } else { "localhost" }.to_owned()
             }
         }
     }
@@ -119,7 +125,7 @@ impl Target {
 }
 
 /// Parses `unix:PATH` and `unix://PATH`, and both with `unixs` for TLS.
-fn unix_socket(endpoint: &str) -> Option<Target> {
+fn parse_unix_endpoint(endpoint: &str) -> Option<DialTarget> {
     let (scheme, path) = endpoint.split_once(':')?;
     let tls = match scheme {
         "unixs" => true,
@@ -127,40 +133,44 @@ fn unix_socket(endpoint: &str) -> Option<Target> {
         _ => return None,
     };
     let path = path.strip_prefix("//").unwrap_or(path);
-    (!path.is_empty()).then(|| Target { address: Address::Unix(PathBuf::from(path)), tls })
+    (!path.is_empty()).then(|| DialTarget { address: Address::Unix(PathBuf::from(path)), tls })
 }
 
-pub(crate) async fn channel(endpoint: &str, options: &Options) -> Result<Channel, ConnectError> {
+/// Opens a channel that reconnects automatically.
+pub(crate) async fn open_channel(
+    endpoint: &str,
+    options: &Options,
+) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
-    let settings = endpoint_settings(&connector, endpoint, options)?;
-    Ok(settings.connect_with_connector(connector).await?)
+    let channel_builder = configure_endpoint(&connector, endpoint, options)?;
+    Ok(channel_builder.connect_with_connector(connector).await?)
 }
 
-/// Connects a channel, and returns once the server's HTTP/2 SETTINGS have arrived. The channel does
-/// not reconnect: after the connection is lost, calls fail with [`Closed`]. The attempt ends after
-/// the dial timeout, or at `end`.
+/// Opens a channel and waits for the server's HTTP/2 SETTINGS frame, giving up after the dial
+/// timeout or at `overall_deadline`. The channel does not reconnect: once the connection is lost,
+/// calls fail with [`ConnectionClosed`].
 pub(crate) async fn connect_ready(
     endpoint: &str,
     options: &Options,
-    end: Instant,
+    overall_deadline: Instant,
 ) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
-    let settings = endpoint_settings(&connector, endpoint, options)?;
-    let deadline = deadline_after(options.dial_timeout).min(end);
-    let is_plain = connector.tls.is_none();
-    let (result_sender, answer) = oneshot::channel();
-    let reaching = async {
-        let channel = settings
-            .connect_with_connector(SingleConnector(Some((connector, deadline, result_sender))))
-            .await?;
-        let answer = answer.await.map_err(|_| ConnectError::NoReply)?;
-        answer.map_err(|error| if is_plain { explain_missing_tls(error) } else { error })?;
+    let channel_builder = configure_endpoint(&connector, endpoint, options)?;
+    let deadline = deadline_after(options.dial_timeout).min(overall_deadline);
+    let is_plaintext = connector.tls.is_none();
+
+    let (result_sender, result_receiver) = oneshot::channel();
+    let handshake = async {
+        let dial = PendingDial { connector, deadline, result_sender };
+        let channel = channel_builder.connect_with_connector(OneShotConnector(Some(dial))).await?;
+        let result = result_receiver.await.map_err(|_| ConnectError::NoReply)?;
+        result.map_err(|error| if is_plaintext { explain_missing_tls(error) } else { error })?;
         Ok(channel)
     };
-    timeout_at(deadline, reaching).await.unwrap_or(Err(ConnectError::NoReply))
+    timeout_at(deadline, handshake).await.unwrap_or(Err(ConnectError::NoReply))
 }
 
-fn endpoint_settings(
+fn configure_endpoint(
     connector: &Connector,
     endpoint: &str,
     options: &Options,
@@ -174,8 +184,8 @@ fn endpoint_settings(
         .initial_connection_window_size(64 << 20))
 }
 
-/// Explains the error of a connection without TLS: a server that requires TLS closes it, mostly
-/// without an alert.
+/// Adds a hint to the error from a plaintext connection. A server that requires TLS usually closes
+/// such a connection without sending an alert.
 fn explain_missing_tls(error: std::io::Error) -> std::io::Error {
     use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
     let kind = error.kind();
@@ -187,67 +197,82 @@ fn explain_missing_tls(error: std::io::Error) -> std::io::Error {
     }
 }
 
-/// Error of a channel whose connection is closed.
+/// The error returned when a one-shot channel is used after losing its connection.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection was closed")]
-pub(crate) struct Closed;
+pub(crate) struct ConnectionClosed;
 
-/// Connector that opens a single connection, and reports when the server has replied.
-struct SingleConnector(Option<(Connector, Instant, oneshot::Sender<SettingsResult>)>);
+/// A connector that opens only one connection, and reports when the server has responded.
+struct OneShotConnector(Option<PendingDial>);
 
-type SingleConnectFuture =
-    Pin<Box<dyn Future<Output = Result<TokioIo<FirstFrame<Box<dyn Socket>>>, CallError>> + Send>>;
+struct PendingDial {
+    connector: Connector,
+    deadline: Instant,
+    result_sender: oneshot::Sender<SettingsResult>,
+}
 
-impl tower_service::Service<Uri> for SingleConnector {
-    type Response = TokioIo<FirstFrame<Box<dyn Socket>>>;
+type OneShotConnectFuture = Pin<
+    Box<dyn Future<Output = Result<TokioIo<SettingsDetector<Box<dyn Socket>>>, CallError>> + Send>,
+>;
+
+impl tower_service::Service<Uri> for OneShotConnector {
+    type Response = TokioIo<SettingsDetector<Box<dyn Socket>>>;
     type Error = CallError;
-    type Future = SingleConnectFuture;
+    type Future = OneShotConnectFuture;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, _uri: Uri) -> SingleConnectFuture {
-        let connection = self.0.take();
+    fn call(&mut self, _uri: Uri) -> OneShotConnectFuture {
+        let pending_dial = self.0.take();
         Box::pin(async move {
-            let (connector, deadline, result_sender) = connection.ok_or(Closed)?;
-            Ok(TokioIo::new(FirstFrame::new(connector.open(deadline).await?, result_sender)))
+            let PendingDial { connector, deadline, result_sender } =
+                pending_dial.ok_or(ConnectionClosed)?;
+            let socket = connector.open(deadline).await?;
+            Ok(TokioIo::new(SettingsDetector::new(socket, result_sender)))
         })
     }
 }
 
-/// Returns the body of an endpoint's response to a GET of `path`, for instance `/metrics`.
+/// Sends an HTTP GET request for `path`, such as `/metrics`, and returns the response body.
 ///
 /// # Errors
-/// The connection fails, the response is not 200, or it exceeds `options.receive_bytes_max`.
+/// Fails if the connection fails, the status is not 200, or the body is larger than
+/// `options.receive_bytes_max`.
 pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io::Result<String> {
-    let other = std::io::Error::other::<ConnectError>;
-    let connector = Connector::new(endpoint, options, b"http/1.1").map_err(other)?;
+    let connector =
+        Connector::new(endpoint, options, b"http/1.1").map_err(std::io::Error::other)?;
     let host = connector.target.authority();
     let socket = connector.open(deadline_after(options.dial_timeout)).await?;
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = handshake.map_err(std::io::Error::other)?;
-    let request = hyper::Request::get(path).header(hyper::header::HOST, host);
-    let request = request.body(String::new()).map_err(std::io::Error::other)?;
-    // The connection ends when `sender` is dropped.
+
+    let request = hyper::Request::get(path)
+        .header(hyper::header::HOST, host)
+        .body(String::new())
+        .map_err(std::io::Error::other)?;
+
+    // The `connection` future completes once `exchange` drops `sender`.
     let exchange = async move {
         let response = sender.send_request(request).await.map_err(std::io::Error::other)?;
         if response.status() != hyper::StatusCode::OK {
             return Err(std::io::Error::other(response.status().to_string()));
         }
-        let body = Limited::new(response.into_body(), options.receive_bytes_max).collect().await;
-        Ok(String::from_utf8_lossy(&body.map_err(std::io::Error::other)?.to_bytes()).into_owned())
+        let body = Limited::new(response.into_body(), options.receive_bytes_max);
+        let body_bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
+        Ok(String::from_utf8_lossy(&body_bytes).into_owned())
     };
-    tokio::join!(exchange, connection).0
+    let (result, _) = tokio::join!(exchange, connection);
+    result
 }
 
 /// Connects to an endpoint and completes the TLS handshake, but sends no request.
 ///
 /// # Errors
-/// The connection fails, or the server's certificate is not valid under `options`.
+/// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
 pub async fn probe(endpoint: &str, options: &Options) -> std::io::Result<()> {
-    let connector = Connector::new(endpoint, options, b"h2");
-    let connector = connector.map_err(std::io::Error::other::<ConnectError>)?;
+    let connector = Connector::new(endpoint, options, b"h2").map_err(std::io::Error::other)?;
     connector.open(deadline_after(options.dial_timeout)).await.map(drop)
 }
 
@@ -257,24 +282,24 @@ pub async fn probe(endpoint: &str, options: &Options) -> std::io::Result<()> {
 pub struct Dialer(Connector);
 
 impl Dialer {
-    /// Parses the endpoint, and reads the files that `options` name.
+    /// Parses the endpoint and loads the certificate files specified in `options`.
     ///
     /// # Errors
-    /// The endpoint is invalid, or a file cannot be used.
+    /// Fails if the endpoint is invalid or a certificate file is unusable.
     pub fn new(endpoint: &str, options: &Options) -> Result<Dialer, ConnectError> {
         Connector::new(endpoint, options, b"h2").map(Dialer)
     }
 
-    /// Returns scheme and authority of requests over such a connection.
+    /// Returns the `:scheme` and `:authority` to use in requests to this endpoint.
     pub fn origin(&self) -> (&'static str, String) {
         let scheme = if self.0.tls.is_some() { "https" } else { "http" };
         (scheme, self.0.target.authority())
     }
 
-    /// Connects and completes the endpoint's TLS handshake, by `deadline`.
+    /// Connects and completes the TLS handshake, if any, before `deadline`.
     ///
     /// # Errors
-    /// The connection fails, or the server's certificate is not valid under the options.
+    /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
     pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
         self.0.clone().open(deadline).await
     }
@@ -287,18 +312,19 @@ fn wants_tls(options: &Options) -> bool {
         || options.skip_verify
 }
 
-/// Returns whether a connection to the endpoint has TLS.
+/// Returns whether a connection to `endpoint` would use TLS.
 pub(crate) fn has_tls(endpoint: &str, options: &Options) -> bool {
-    parse(endpoint, wants_tls(options)).is_some_and(|target| target.tls)
+    parse_endpoint(endpoint, wants_tls(options)).is_some_and(|target| target.tls)
 }
 
-/// Reads an endpoint. Of a URL the scheme, in any case, the host and the port count, as for Go's
-/// client.
-fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
-    if let Some(target) = unix_socket(endpoint) {
+/// Parses an endpoint. As in Go's client, only a URL's scheme (case-insensitive), host and port
+/// are used.
+fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
+    if let Some(target) = parse_unix_endpoint(endpoint) {
         // Unlike `http`, the scheme `unix` does not turn TLS off.
-        return Some(Target { tls: target.tls || wants_tls, ..target });
+        return Some(DialTarget { tls: target.tls || wants_tls, ..target });
     }
+
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let tls = match scheme.to_ascii_lowercase().as_str() {
         "https" => true,
@@ -306,84 +332,97 @@ fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
         "http" => false,
         _ => return None,
     };
+
     let (_, host_port, _) = split_authority(rest);
     let (host, port) = host_port.rsplit_once(':')?;
-    // Go dials this machine for `:2379`.
+    // Go treats an empty host, as in `:2379`, as the local machine.
     let host = if host.is_empty() { "localhost" } else { host };
-    Some(Target { address: Address::Tcp { host: host.to_owned(), port: port.parse().ok()? }, tls })
+    Some(DialTarget {
+        address: Address::Tcp { host: host.to_owned(), port: port.parse().ok()? },
+        tls,
+    })
 }
 
-fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, ConnectError> {
+fn build_tls_config(options: &Options, alpn_protocol: &[u8]) -> Result<ClientConfig, ConnectError> {
     let builder = ClientConfig::builder();
     let provider = Arc::clone(builder.crypto_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match &options.ca_file {
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
         None => ServerVerifier::of_system(),
         Some(path) => {
-            let trusted = CaPool::new(path, &authorities(path)?);
-            ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
+            let ca_pool = CaPool::new(path, &load_ca_certificates(path)?)
+                .map_err(|error| file_error(path, &error))?;
+            ServerVerifier::new(ca_pool)
         }
     };
+
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
-        Some((certificate, key)) => {
-            let private = read_private_key(key).map_err(|e| file_error(key, &e))?;
-            let own = certified_key(&provider, certificate, certificates(certificate)?, private);
-            let own = own.map_err(|why| {
-                file_error(certificate, &format!("{why} (with the key {})", key.display()))
-            })?;
-            builder.with_client_cert_resolver(own)
+        Some((cert_file, key_file)) => {
+            let private_key =
+                read_private_key(key_file).map_err(|error| file_error(key_file, &error))?;
+            let chain = load_certificates(cert_file)?;
+            let cert_resolver =
+                certified_key(&provider, cert_file, chain, private_key).map_err(|error| {
+                    file_error(cert_file, &format!("{error} (with the key {})", key_file.display()))
+                })?;
+            builder.with_client_cert_resolver(cert_resolver)
         }
     };
-    config.alpn_protocols = vec![protocol.to_vec()];
+
+    config.alpn_protocols = vec![alpn_protocol.to_vec()];
     // Each connection verifies the server again, as in Go's client.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// Reads the file of the trusted CAs. If that fails, its last content counts: Go reads the
-/// file once, so scripts remove a temporary one while a watch or a lock may still reconnect.
-fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    static LAST: Mutex<BTreeMap<PathBuf, Vec<CertificateDer<'static>>>> =
+/// Reads the trusted CA certificates, falling back to the last successful read of the file.
+///
+/// Go's client reads the file only once, so scripts may delete a temporary CA file while a watch
+/// or a lock still needs to reconnect.
+fn load_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    static CA_CACHE: Mutex<BTreeMap<PathBuf, Vec<CertificateDer<'static>>>> =
         Mutex::new(BTreeMap::new());
-    let read = certificates(path);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    match read {
-        Ok(all) => {
-            last.insert(path.to_owned(), all.clone());
-            Ok(all)
+
+    let result = load_certificates(path);
+    let mut cache = CA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    match result {
+        Ok(ca_certificates) => {
+            cache.insert(path.to_owned(), ca_certificates.clone());
+            Ok(ca_certificates)
         }
-        Err(error) => last.get(path).cloned().ok_or(error),
+        Err(error) => cache.get(path).cloned().ok_or(error),
     }
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    read_certificates(path).map_err(|e| file_error(path, &e))
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    read_certificates(path).map_err(|error| file_error(path, &error))
 }
 
-fn file_error(path: &Path, why: &dyn std::fmt::Display) -> ConnectError {
-    ConnectError::File { path: path.to_owned(), why: why.to_string() }
+fn file_error(path: &Path, error: &dyn std::fmt::Display) -> ConnectError {
+    ConnectError::File { path: path.to_owned(), why: error.to_string() }
 }
 
-/// TLS configuration, and the file of the client's certificate.
+/// The TLS configuration, and the path of the client certificate for error messages.
 #[derive(Clone)]
-struct Tls {
+struct TlsSettings {
     config: Arc<ClientConfig>,
     cert_file: Option<PathBuf>,
 }
 
-/// Opens the socket of a channel, also after each reconnect.
+/// Opens a socket each time a channel connects or reconnects.
 #[derive(Clone)]
 struct Connector {
-    target: Target,
-    tls: Option<Tls>,
+    target: DialTarget,
+    tls: Option<TlsSettings>,
     server_name: String,
     proxy: Option<Proxy>,
     dial_timeout: Duration,
 }
 
 /// A connected socket, with or without TLS.
+// RENAME Socket=DialedSocket
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
@@ -400,22 +439,32 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, _uri: Uri) -> ConnectFuture {
-        let this = self.clone();
+        let connector = self.clone();
         let deadline = deadline_after(self.dial_timeout);
-        Box::pin(async move { this.open(deadline).await.map(TokioIo::new) })
+        Box::pin(async move { connector.open(deadline).await.map(TokioIo::new) })
     }
 }
 
 impl Connector {
-    fn new(endpoint: &str, options: &Options, protocol: &[u8]) -> Result<Connector, ConnectError> {
-        let target = parse(endpoint, wants_tls(options));
-        let target = target.ok_or_else(|| ConnectError::Endpoint(endpoint.to_owned()))?;
+    fn new(
+        endpoint: &str,
+        options: &Options,
+        alpn_protocol: &[u8],
+    ) -> Result<Connector, ConnectError> {
+        let target = parse_endpoint(endpoint, wants_tls(options))
+            .ok_or_else(|| ConnectError::Endpoint(endpoint.to_owned()))?;
         if options.requires_tls && !target.tls {
             return Err(ConnectError::Plain(endpoint.to_owned()));
         }
-        let tls = target.tls.then(|| tls_config(options, protocol)).transpose()?;
-        let shown = options.identity.as_ref().map(|(certificate, _)| certificate.clone());
-        let tls = tls.map(|config| Tls { config: Arc::new(config), cert_file: shown });
+
+        let tls = if target.tls {
+            let config = Arc::new(build_tls_config(options, alpn_protocol)?);
+            let cert_file = options.identity.as_ref().map(|(cert_file, _)| cert_file.clone());
+            Some(TlsSettings { config, cert_file })
+        } else {
+            None
+        };
+
         let server_name = options.server_name.clone().unwrap_or_else(|| target.host());
         let proxy = match &target.address {
             Address::Tcp { port, .. } if options.uses_proxy_variables => {
@@ -423,17 +472,18 @@ impl Connector {
             }
             _ => None,
         };
+
         Ok(Connector { target, tls, server_name, proxy, dial_timeout: options.dial_timeout })
     }
 
     /// Connects and completes the TLS handshake.
     async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
-        let name = &self.server_name;
+        let server_name = &self.server_name;
         let dialer = TcpDialer::default();
         let socket = match (&self.target.address, &self.proxy) {
             (Address::Unix(path), _) => {
                 let socket = UnixStream::connect(path).await?;
-                return timeout_at(deadline, tls_handshake(socket, name, self.tls)).await?;
+                return timeout_at(deadline, tls_handshake(socket, server_name, self.tls)).await?;
             }
             (Address::Tcp { .. }, Some(proxy)) => {
                 proxy.dial(dialer, Some(&self.target.authority()), deadline).await?
@@ -442,22 +492,24 @@ impl Connector {
                 dialer.dial(&self.target.host(), *port, deadline).await?
             }
         };
-        timeout_at(deadline, tls_handshake(socket, name, self.tls)).await?
+        timeout_at(deadline, tls_handshake(socket, server_name, self.tls)).await?
     }
 }
 
 async fn tls_handshake<S: Socket + 'static>(
     socket: S,
     host: &str,
-    tls: Option<Tls>,
+    tls: Option<TlsSettings>,
 ) -> std::io::Result<Box<dyn Socket>> {
-    let Some(Tls { config, cert_file: shown }) = tls else { return Ok(Box::new(socket)) };
-    // A certificate names an IPv6 address without its zone.
+    let Some(TlsSettings { config, cert_file }) = tls else { return Ok(Box::new(socket)) };
+
+    // Certificates list IPv6 addresses without the zone suffix.
     let host = host.split_once('%').map_or(host, |(address, _)| address);
-    let name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
-    let connecting = tokio_rustls::TlsConnector::from(config).connect(name, socket);
-    let stream = connecting.await.map_err(|error| explain(&error, shown.as_ref()))?;
-    Ok(Box::new(Encrypted { stream, cert_file: shown }))
+    let server_name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
+
+    let handshake = tokio_rustls::TlsConnector::from(config).connect(server_name, socket);
+    let stream = handshake.await.map_err(|error| explain_tls_error(&error, cert_file.as_ref()))?;
+    Ok(Box::new(EncryptedStream { stream, cert_file }))
 }
 
 #[cfg(test)]
@@ -465,42 +517,66 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_etcd_reads_them() {
-        assert!(matches!(parse("127.0.0.1:2379", false), Some(Target { tls: false, .. })));
-        assert!(matches!(parse("127.0.0.1:2379", true), Some(Target { tls: true, .. })));
-        assert!(matches!(parse("http://a:1/", true), Some(Target { tls: false, .. })));
-        assert!(matches!(parse("https://[::1]:2379", false), Some(Target { tls: true, .. })));
-        for (text, path, authority, tls) in [
+    fn endpoint_scheme_selects_tls() {
+        assert!(matches!(
+            parse_endpoint("127.0.0.1:2379", false),
+            Some(DialTarget { tls: false, .. })
+        ));
+        assert!(matches!(
+            parse_endpoint("127.0.0.1:2379", true),
+            Some(DialTarget { tls: true, .. })
+        ));
+        assert!(matches!(parse_endpoint("http://a:1/", true), Some(DialTarget { tls: false, .. })));
+        assert!(matches!(
+            parse_endpoint("https://[::1]:2379", false),
+            Some(DialTarget { tls: true, .. })
+        ));
+        assert!(matches!(
+            parse_endpoint("unix:localhost:1", true),
+            Some(DialTarget { tls: true, .. })
+        ));
+    }
+
+    #[test]
+    fn unix_endpoint_uses_file_name_as_authority() {
+        for (endpoint, path, authority, tls) in [
             ("unix:///tmp/s", "/tmp/s", "s", false),
             ("unix:/run/etcd.sock", "/run/etcd.sock", "etcd.sock", false),
             ("unix:localhost:2379", "localhost:2379", "localhost:2379", false),
             ("unixs://a/localhost:1", "a/localhost:1", "localhost:1", true),
             ("unix:/run/a b", "/run/a b", "localhost", false),
         ] {
-            let target = parse(text, false).expect(text);
+            let target = parse_endpoint(endpoint, false).expect(endpoint);
             assert!(
-                matches!(&target.address, Address::Unix(p) if p == Path::new(path)),
+                matches!(&target.address, Address::Unix(actual) if actual == Path::new(path)),
                 "{target:?}"
             );
             assert_eq!((target.authority().as_str(), target.tls), (authority, tls));
         }
+    }
+
+    #[test]
+    fn tcp_endpoint_is_normalized_to_host_and_port() {
         for (url, authority, tls) in [
             (":2379", "localhost:2379", false),
             ("http://:2379", "localhost:2379", false),
             ("HTTPS://etcd:2379", "etcd:2379", true),
             ("http://user:word@etcd:2379/v3?a=b", "etcd:2379", false),
         ] {
-            let target = parse(url, false).expect(url);
+            let target = parse_endpoint(url, false).expect(url);
             assert_eq!((target.authority().as_str(), target.tls), (authority, tls), "{url}");
         }
-        assert!(matches!(parse("unix:localhost:1", true), Some(Target { tls: true, .. })));
-        assert!(parse("unix:", false).is_none());
-        assert!(parse("ftp://a:1", false).is_none());
-        assert!(parse("nowhere", false).is_none());
     }
 
     #[test]
-    fn credentials_go_to_no_plain_endpoint() {
+    fn parse_endpoint_rejects_invalid_input() {
+        assert!(parse_endpoint("unix:", false).is_none());
+        assert!(parse_endpoint("ftp://a:1", false).is_none());
+        assert!(parse_endpoint("nowhere", false).is_none());
+    }
+
+    #[test]
+    fn requires_tls_rejects_plaintext_endpoint() {
         let options = Options { skip_verify: true, requires_tls: true, ..Options::default() };
         assert!(options.have_tls(&["https://a:1".into(), "b:1".into()]));
         assert!(!options.have_tls(&["https://a:1".into(), "http://b:1".into()]));

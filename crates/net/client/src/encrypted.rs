@@ -1,7 +1,7 @@
-//! Encrypted connection that explains why the server refused it.
+//! A TLS stream whose errors explain why the server rejected the connection.
 //!
 //! In TLS 1.3 the client completes its handshake before the server has checked the client's
-//! certificate. So the refusal arrives later, as an alert without a text.
+//! certificate. A rejection therefore surfaces on a later read, as an alert with no description.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,30 +12,31 @@ use mainstay_certificates::reason;
 use rustls::AlertDescription;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Connection over `S`, with the file of the certificate that the client sent, if any.
-pub(crate) struct Encrypted<S> {
+/// A TLS stream, with the path of the client certificate, if any, for error messages.
+pub(crate) struct EncryptedStream<S> {
     pub(crate) stream: S,
     pub(crate) cert_file: Option<PathBuf>,
 }
 
-/// Returns the error of a connection or a handshake with an explanation. `shown` is the file of our
-/// certificate.
-pub(crate) fn explain(error: &io::Error, shown: Option<&PathBuf>) -> io::Error {
-    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let Some(tls) = tls else { return io::Error::new(error.kind(), reason(error)) };
-    let mut text = reason(error);
-    if let rustls::Error::AlertReceived(alert) = tls
-        && is_about_certificate(*alert)
+/// Adds a hint to an I/O or handshake error if the server objected to the client certificate,
+/// which was loaded from `cert_file`.
+pub(crate) fn explain_tls_error(error: &io::Error, cert_file: Option<&PathBuf>) -> io::Error {
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let Some(tls_error) = tls_error else { return io::Error::new(error.kind(), reason(error)) };
+
+    let mut message = reason(error);
+    if let rustls::Error::AlertReceived(alert) = tls_error
+        && is_certificate_alert(*alert)
     {
-        text += &match shown {
+        message += &match cert_file {
             Some(file) => format!(" (the server rejected the certificate in {})", file.display()),
             None => " (the server requires a certificate, and none was presented)".to_owned(),
         };
     }
-    io::Error::new(error.kind(), text)
+    io::Error::new(error.kind(), message)
 }
 
-fn is_about_certificate(alert: AlertDescription) -> bool {
+fn is_certificate_alert(alert: AlertDescription) -> bool {
     matches!(
         alert,
         AlertDescription::BadCertificate
@@ -48,18 +49,18 @@ fn is_about_certificate(alert: AlertDescription) -> bool {
     )
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Encrypted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for EncryptedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        Poll::Ready(read.map_err(|error| explain(&error, self.cert_file.as_ref())))
+        let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        Poll::Ready(result.map_err(|error| explain_tls_error(&error, self.cert_file.as_ref())))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Encrypted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for EncryptedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -71,9 +72,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Encrypted<S> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -94,16 +95,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_about_our_certificate_names_its_file() {
-        let alert =
+    fn certificate_alert_error_includes_cert_file_path() {
+        let make_alert_error =
             |alert| io::Error::new(io::ErrorKind::InvalidData, rustls::Error::AlertReceived(alert));
         let file = PathBuf::from("client.crt");
-        let told = explain(&alert(AlertDescription::BadCertificate), Some(&file)).to_string();
-        let wanted = "remote error: tls: bad certificate (the server rejected the certificate in client.crt)";
-        assert_eq!(told, wanted);
-        let told = explain(&alert(AlertDescription::CertificateRequired), None).to_string();
-        assert!(told.ends_with("none was presented)"), "{told}");
-        let told = explain(&alert(AlertDescription::InternalError), None).to_string();
-        assert_eq!(told, "remote error: tls: internal error");
+
+        let message =
+            explain_tls_error(&make_alert_error(AlertDescription::BadCertificate), Some(&file))
+                .to_string();
+        let expected = "remote error: tls: bad certificate (the server rejected the certificate in client.crt)";
+        assert_eq!(message, expected);
+
+        let message =
+            explain_tls_error(&make_alert_error(AlertDescription::CertificateRequired), None)
+                .to_string();
+        assert!(message.ends_with("none was presented)"), "{message}");
+
+        let message =
+            explain_tls_error(&make_alert_error(AlertDescription::InternalError), None).to_string();
+        assert_eq!(message, "remote error: tls: internal error");
     }
 }

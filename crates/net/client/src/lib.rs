@@ -1,8 +1,11 @@
-//! gRPC client of the etcd v3 API, generated from the protocol files.
+//! A gRPC client for the etcd v3 API, built on stubs generated from the `.proto` files.
 //!
-//! [`Client::connect`] opens one channel to one endpoint, in plain text, over TLS or over a unix
-//! socket. The endpoint's URL selects the kind, as in etcd: `http`, `https`, `unix`, `unixs`, or
-//! only `host:port`.
+//! Start reading at [`Client`]. [`Client::connect`] opens a channel to a single endpoint, and
+//! [`Client::connect_to_any`] fails over between the members of a cluster. As in etcd, an endpoint
+//! is either `host:port` or a URL whose scheme (`http`, `https`, `unix` or `unixs`) selects the
+//! transport.
+//!
+//! The crate only knows the wire protocol. It must not depend on a member's state or storage.
 
 mod client_transport;
 mod cluster;
@@ -11,9 +14,9 @@ mod encrypted;
 mod first_frame;
 mod login;
 
-/// Generated stubs.
+/// Service stubs generated from the `.proto` files.
 pub mod stubs {
-    /// KV, Watch, Lease, Cluster, Maintenance, Auth.
+    /// The KV, Watch, Lease, Cluster, Maintenance and Auth services.
     pub mod etcdserverpb {
         include!("generated/etcdserverpb.rs");
     }
@@ -25,11 +28,11 @@ pub mod stubs {
     pub mod v3electionpb {
         include!("generated/v3electionpb.rs");
     }
-    /// Mainstay's own calls.
+    /// Services that only Mainstay provides.
     pub mod mainstaypb {
         include!("generated/mainstaypb.rs");
     }
-    /// gRPC health.
+    /// The standard gRPC health checking service.
     pub mod health {
         include!("generated/grpc.health.v1.rs");
     }
@@ -53,31 +56,33 @@ use client_transport::TransportKind;
 use cluster::Cluster;
 use stubs::mainstaypb::{insight_client::InsightClient, upgrade_client::UpgradeClient};
 
-/// Options of a connection.
+/// Timeouts, message size limits, TLS settings and credentials for a [`Client`].
 #[derive(Clone, Debug)]
+// RENAME Options=ClientOptions
 pub struct Options {
-    /// Timeout for a connection to come up.
+    /// Timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// Time without a reply after which the next endpoint is dialed in parallel.
+    /// How long to wait for an endpoint before dialing the next one in parallel.
     pub attempt_delay: Duration,
-    /// Time without traffic after which the connection is probed; less than 10 s count as 10 s.
+    /// Idle time after which a keepalive ping is sent. Values below 10 s are raised to 10 s.
     pub keepalive_time: Duration,
-    /// Timeout for the reply to a probe.
+    /// How long to wait for a keepalive ping to be acknowledged.
     pub keepalive_timeout: Duration,
-    /// Largest message that is sent, in bytes.
+    /// Maximum size of an outgoing message, in bytes.
     pub send_bytes_max: usize,
-    /// Largest message that is accepted, in bytes.
+    /// Maximum size of an incoming message, in bytes.
     pub receive_bytes_max: usize,
-    /// Uses TLS even if the endpoint's URL does not ask for it. Certificates imply TLS.
+    /// Whether to use TLS for `host:port` and `unix` endpoints. Implied by `ca_file`,
+    /// `identity` and `skip_verify`.
     pub wants_tls: bool,
-    /// Refuses an endpoint without TLS, which could read the credentials.
+    /// Whether to reject plaintext endpoints, which would expose the credentials.
     pub requires_tls: bool,
-    /// File with the CA certificates in PEM that verify the server. By default those of this
-    /// machine.
+    /// PEM file with the CA certificates used to verify the server. Defaults to the system's
+    /// trust store.
     pub ca_file: Option<PathBuf>,
-    /// Files with the client's certificate and key in PEM.
+    /// Paths of the client certificate and its private key, both in PEM format.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// Accepts any server certificate.
+    /// Whether to accept any server certificate without verifying it.
     pub skip_verify: bool,
     /// Name that the server's certificate must be valid for, if it is not the endpoint's host.
     pub server_name: Option<String>,
@@ -88,8 +93,9 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns whether all these endpoints have TLS. Credentials for them must then go to no plain
-    /// endpoint that their cluster advertises.
+    /// Returns whether all `endpoints` use TLS. If so, their credentials must not be sent to
+    /// any plaintext endpoint that the cluster advertises.
+    // RENAME have_tls=uses_tls_for_all
     pub fn have_tls(&self, endpoints: &[String]) -> bool {
         endpoints.iter().all(|endpoint| connect::has_tls(endpoint, self))
     }
@@ -117,7 +123,7 @@ impl Default for Options {
     }
 }
 
-/// Client of one endpoint or of a whole cluster. Clones share the connection.
+/// A client for a single endpoint or a whole cluster. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Client {
     transport: ClientTransport,
@@ -137,31 +143,29 @@ macro_rules! service {
 }
 
 impl Client {
-    /// Connects to the single endpoint `endpoint`.
+    /// Connects to a single endpoint, and logs in if `options` contain credentials.
     ///
     /// # Errors
-    /// The endpoint is invalid, a certificate file cannot be used, no reply arrives in time, or the
-    /// server refuses the password.
+    /// Fails if the endpoint is invalid or unreachable, a certificate file is unusable, or the
+    /// server rejects the password.
     pub async fn connect(endpoint: &str, options: &Options) -> Result<Client, ConnectError> {
-        Ok(Client::with_transport(
-            ClientTransport::connect_to_one(endpoint, options).await?,
-            options,
-        ))
+        let transport = ClientTransport::connect_to_endpoint(endpoint, options).await?;
+        Ok(Client::with_transport(transport, options))
     }
 
-    /// Returns the connection, for calls of services that etcd does not have.
+    /// Returns the underlying transport, for calling services that have no accessor here.
     pub fn transport(&self) -> ClientTransport {
         self.transport.clone()
     }
 
-    /// Connects to the first member of a cluster that answers.
+    /// Connects to the first cluster member that responds.
     ///
-    /// A call moves to the next endpoint when no member can have received it. A read also moves
-    /// when its reply is lost. When the cluster rejects the token, the client logs in again.
+    /// A call fails over to the next endpoint if no member can have received it. A read also
+    /// fails over if its response is lost. If the token is rejected, the client logs in again.
     ///
     /// # Errors
-    /// No member answers within `timeout`, an endpoint or a file is invalid, or the login is
-    /// refused.
+    /// Fails if no member responds within `timeout`, the endpoints or certificate files are
+    /// invalid, or the login is rejected.
     pub async fn connect_to_any(
         endpoints: &[String],
         options: &Options,
@@ -177,8 +181,8 @@ impl Client {
         Client { transport, send_bytes_max, receive_bytes_max }
     }
 
-    /// Returns whether a call or stream that ended with `status` may be retried, at any endpoint or
-    /// with a new token. The caller must know that a repetition is harmless.
+    /// Returns whether a call or stream that failed with `status` may be retried, on another
+    /// endpoint or with a new token. The caller must ensure that the call is safe to repeat.
     pub async fn can_resume(&self, status: &tonic::Status) -> bool {
         match &self.transport.0 {
             TransportKind::Cluster(cluster) => cluster.can_resume(status).await,
@@ -187,43 +191,43 @@ impl Client {
     }
 
     service! {
-        /// Keys and values.
+        /// Returns a client for reading and writing keys.
         kv -> KvClient
     }
     service! {
-        /// Watches.
+        /// Returns a client for watching keys.
         watch -> WatchClient
     }
     service! {
-        /// Leases.
+        /// Returns a client for granting, renewing and revoking leases.
         lease -> LeaseClient
     }
     service! {
-        /// Members.
+        /// Returns a client for managing cluster membership.
         cluster -> ClusterClient
     }
     service! {
-        /// Users, roles, tokens.
+        /// Returns a client for authentication and for managing users and roles.
         auth -> AuthClient
     }
     service! {
-        /// Status, hashes, snapshots, alarms.
+        /// Returns a client for member status, hashes, snapshots and alarms.
         maintenance -> MaintenanceClient
     }
     service! {
-        /// Locks.
+        /// Returns a client for distributed locks.
         lock -> LockClient
     }
     service! {
-        /// Elections.
+        /// Returns a client for leader elections between applications.
         election -> ElectionClient
     }
     service! {
-        /// Upgrade status of the cluster's version; only on Mainstay.
+        /// Returns a client for inspecting and finalizing cluster upgrades (Mainstay only).
         upgrade -> UpgradeClient
     }
     service! {
-        /// Sizes, traffic and events of one member; only on Mainstay.
+        /// Returns a client for a member's storage usage, traffic and events (Mainstay only).
         insight -> InsightClient
     }
 }

@@ -9,11 +9,12 @@ use tonic::transport::Channel;
 
 use crate::stubs::etcdserverpb::auth_client::AuthClient;
 
-/// Error of a login to a cluster without authentication.
-const NOT_ENABLED: &str = mainstay_grpc::errors::AUTH_NOT_ENABLED.text;
+/// The error message for a login while authentication is disabled.
+const AUTH_NOT_ENABLED: &str = mainstay_grpc::errors::AUTH_NOT_ENABLED.text;
 
-/// Credentials of a client.
+/// How a client authenticates to the cluster.
 #[derive(Clone, PartialEq, Eq)]
+// RENAME Login=ClientCredentials
 pub enum Login {
     /// Name and password, for which the server issues a token.
     Password {
@@ -22,7 +23,7 @@ pub enum Login {
         /// The user's password.
         password: String,
     },
-    /// A token from another source.
+    /// A token that was obtained elsewhere, and that the client cannot renew.
     Token(String),
 }
 
@@ -36,11 +37,11 @@ impl fmt::Debug for Login {
     }
 }
 
-/// Returns the token for a login, which is requested from the server when there is a password.
-/// `None` when the cluster has no authentication, or the name or the password is missing.
+/// Returns the auth token for `login`, requesting one from the server if `login` is a password.
+/// Returns `None` if authentication is disabled, or if the user name or password is empty.
 ///
 /// # Errors
-/// The server refuses the password, or does not reply.
+/// Fails if the server rejects the password or does not respond.
 pub(crate) async fn authenticate(
     channel: Channel,
     login: &Login,
@@ -53,15 +54,16 @@ pub(crate) async fn authenticate(
         }
         Login::Password { user, password } => (user.clone(), password.clone()),
     };
+
     let request = mainstay_proto::etcdserverpb::AuthenticateRequest { name, password };
     match AuthClient::new(channel).authenticate(request).await {
-        Ok(answer) => Ok(Some(answer.into_inner().token)),
-        Err(status) if status.message() == NOT_ENABLED => Ok(None),
+        Ok(response) => Ok(Some(response.into_inner().token)),
+        Err(status) if status.message() == AUTH_NOT_ENABLED => Ok(None),
         Err(status) => Err(status),
     }
 }
 
-/// Token for all calls of a client. Clones share it.
+/// The auth token that a client attaches to every call. Shared by all clones.
 #[derive(Clone, Default)]
 pub(crate) struct TokenCell(Arc<RwLock<Option<HeaderValue>>>);
 
@@ -75,11 +77,10 @@ impl TokenCell {
     /// Sets the token for later calls.
     ///
     /// # Errors
-    /// The token is not a valid header value.
+    /// Returns `Internal` if the token is not a valid header value.
     pub(crate) fn set(&self, token: &str) -> Result<(), Status> {
-        let value = HeaderValue::from_str(token);
-        let mut value =
-            value.map_err(|_| Status::internal("the token is not a valid header value"))?;
+        let mut value = HeaderValue::from_str(token)
+            .map_err(|_| Status::internal("the token is not a valid header value"))?;
         value.set_sensitive(true);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(value);
         Ok(())
@@ -90,10 +91,10 @@ impl TokenCell {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Adds the token to a call, unless the call has its own.
+    /// Adds the `token` header to a request, unless the caller has already set it.
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
-        let shown = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(token) = &*shown {
+        let current_token = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(token) = &*current_token {
             headers.entry("token").or_insert_with(|| token.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! Tests against clusters of small servers that reply, hang, close or refuse.
+//! Failover tests against fake servers that respond, hang, disconnect or return errors.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -16,226 +16,266 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::Client;
 
-/// Timeout for tests that hang. No test waits for it to pass.
+/// Stops a test that hangs. A passing test never waits this long.
 const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Callback that replies to a call. The headers contain the client's token.
-type Handler = Box<dyn Fn(&str, &HeaderMap) -> Reply + Send + Sync>;
+/// Chooses the reply to a call from its path and its headers, which contain the token.
+type Handler = Box<dyn Fn(&str, &HeaderMap) -> FakeReply + Send + Sync>;
 
 #[derive(Clone, Debug)]
-enum Reply {
+enum FakeReply {
     Message(Vec<u8>),
-    Refuse(Code, &'static str),
+    Error(Code, &'static str),
     /// The server closes the connection without a reply.
-    HangUp,
+    Disconnect,
 }
 
-async fn listen() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address: SocketAddr = listener.local_addr().expect("bound");
+async fn bind_local_port() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a free port");
+    let address: SocketAddr = listener.local_addr().expect("the listener is bound");
     (listener, address.to_string())
 }
 
-/// Starts a gRPC server, and returns its address and its number of calls.
-async fn server(deal: Handler) -> (String, Arc<AtomicUsize>) {
-    let (listener, address) = listen().await;
-    let calls = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&calls);
-    let deal: Arc<Handler> = Arc::new(deal);
+/// Starts a fake gRPC server. Returns its address and a counter of the calls it received.
+async fn start_server(handler: Handler) -> (String, Arc<AtomicUsize>) {
+    let (listener, address) = bind_local_port().await;
+    let call_count = Arc::new(AtomicUsize::new(0));
+    let server_call_count = Arc::clone(&call_count);
+    let handler: Arc<Handler> = Arc::new(handler);
+
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            tokio::spawn(serve(socket, Arc::clone(&deal), Arc::clone(&counted)));
+            tokio::spawn(serve_connection(
+                socket,
+                Arc::clone(&handler),
+                Arc::clone(&server_call_count),
+            ));
         }
     });
-    (address, calls)
+    (address, call_count)
 }
 
-async fn serve(socket: TcpStream, deal: Arc<Handler>, calls: Arc<AtomicUsize>) {
-    let hang_up = Arc::new(tokio::sync::Notify::new());
-    let end = Arc::clone(&hang_up);
+async fn serve_connection(socket: TcpStream, handler: Arc<Handler>, call_count: Arc<AtomicUsize>) {
+    let disconnect_trigger = Arc::new(tokio::sync::Notify::new());
+    let disconnect_signal = Arc::clone(&disconnect_trigger);
+
     let service = service_fn(move |request: Request<Incoming>| {
-        let deal = Arc::clone(&deal);
-        let calls = Arc::clone(&calls);
-        let hang_up = Arc::clone(&hang_up);
+        let handler = Arc::clone(&handler);
+        let call_count = Arc::clone(&call_count);
+        let disconnect_trigger = Arc::clone(&disconnect_trigger);
         async move {
-            let reply = deal(request.uri().path(), request.headers());
-            calls.fetch_add(1, SeqCst);
+            let reply = handler(request.uri().path(), request.headers());
+            call_count.fetch_add(1, SeqCst);
+
             let mut trailers = HeaderMap::new();
             let body = match reply {
-                Reply::Message(message) => {
+                FakeReply::Message(message) => {
                     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-                    let length = u32::try_from(message.len()).expect("short").to_be_bytes();
+                    let length = u32::try_from(message.len()).expect("fits in u32").to_be_bytes();
                     [&[0][..], &length, &message].concat()
                 }
-                Reply::Refuse(code, text) => {
+                FakeReply::Error(code, message) => {
                     let mut response = Response::new(Full::new(Bytes::new()).boxed());
                     let headers = response.headers_mut();
                     headers.insert("content-type", HeaderValue::from_static("application/grpc"));
                     headers.insert("grpc-status", HeaderValue::from(code as i32));
-                    headers.insert("grpc-message", HeaderValue::from_static(text));
+                    headers.insert("grpc-message", HeaderValue::from_static(message));
                     return Ok::<_, Infallible>(response);
                 }
-                Reply::HangUp => {
-                    hang_up.notify_one();
+                FakeReply::Disconnect => {
+                    disconnect_trigger.notify_one();
                     pending().await
                 }
             };
+
             let body = Full::new(Bytes::from(body)).with_trailers(ready(Some(Ok(trailers))));
             let mut response = Response::new(body.boxed());
-            let kind = HeaderValue::from_static("application/grpc");
-            response.headers_mut().insert("content-type", kind);
+            let content_type = HeaderValue::from_static("application/grpc");
+            response.headers_mut().insert("content-type", content_type);
             Ok(response)
         }
     });
+
     let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     tokio::select! {
         _ = builder.serve_connection(TokioIo::new(socket), service) => {}
-        () = end.notified() => {}
+        () = disconnect_signal.notified() => {}
     }
 }
 
 /// Starts a server that accepts connections and never replies, like a frozen process.
-async fn frozen() -> (String, JoinHandle<()>) {
-    let (listener, address) = listen().await;
-    let keeping = tokio::spawn(async move {
+async fn start_frozen_server() -> (String, JoinHandle<()>) {
+    let (listener, address) = bind_local_port().await;
+    let accept_task = tokio::spawn(async move {
         let mut sockets = Vec::new();
         while let Ok((socket, _)) = listener.accept().await {
             sockets.push(socket);
         }
     });
-    (address, keeping)
+    (address, accept_task)
 }
 
 /// Starts a server that closes every connection, like a load balancer without members.
-async fn closing() -> String {
-    let (listener, address) = listen().await;
+async fn start_disconnecting_server() -> String {
+    let (listener, address) = bind_local_port().await;
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });
     address
 }
 
 /// Returns an address whose port is closed.
-fn closed() -> String {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
-    let address = socket.local_addr().expect("bound");
+fn closed_port_address() -> String {
+    let socket = TcpSocket::new_v4().expect("create a socket");
+    socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("bind a free port");
+    let address = socket.local_addr().expect("the socket is bound");
     // The port stays bound, so that no other test listens on it.
     std::mem::forget(socket);
     address.to_string()
 }
 
-fn ok(message: &impl Message) -> Reply {
-    Reply::Message(message.encode_to_vec())
+fn reply_with(message: &impl Message) -> FakeReply {
+    FakeReply::Message(message.encode_to_vec())
 }
 
-/// Returns options with which a slow endpoint is neither given up nor overtaken by the next.
-fn patient() -> Options {
+/// Returns options that dial one endpoint at a time, however slowly it responds.
+fn sequential_dial_options() -> Options {
     Options { dial_timeout: HANG_TIMEOUT, attempt_delay: HANG_TIMEOUT, ..Options::default() }
 }
 
 async fn connect(endpoints: &[&String], options: &Options) -> Client {
-    let endpoints: Vec<String> = endpoints.iter().map(|one| (*one).clone()).collect();
-    Client::connect_to_any(&endpoints, options, HANG_TIMEOUT).await.expect("one answers")
+    let endpoints: Vec<String> = endpoints.iter().map(|endpoint| (*endpoint).clone()).collect();
+    Client::connect_to_any(&endpoints, options, HANG_TIMEOUT).await.expect("an endpoint responds")
 }
 
 #[tokio::test]
-async fn the_first_endpoint_that_answers_is_used() {
-    let (good, calls) = server(Box::new(|_, _| ok(&pb::PutResponse::default()))).await;
-    let (frozen, _keeping) = frozen().await;
+async fn connect_to_any_skips_unresponsive_endpoints() {
+    let (healthy_endpoint, call_count) =
+        start_server(Box::new(|_, _| reply_with(&pb::PutResponse::default()))).await;
+    let (frozen_endpoint, _accept_task) = start_frozen_server().await;
     let options = Options { dial_timeout: HANG_TIMEOUT, ..Options::default() };
-    for bad in [frozen, closing().await, closed()] {
-        let client = connect(&[&bad, &good], &options).await;
-        client.kv().put(pb::PutRequest::default()).await.expect("it is answered");
+
+    for broken_endpoint in
+        [frozen_endpoint, start_disconnecting_server().await, closed_port_address()]
+    {
+        let client = connect(&[&broken_endpoint, &healthy_endpoint], &options).await;
+        client.kv().put(pb::PutRequest::default()).await.expect("put succeeds");
     }
-    assert_eq!(calls.load(SeqCst), 3, "each write once");
+    assert_eq!(call_count.load(SeqCst), 3, "each write is sent exactly once");
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_is_lost_is_not_made_again() {
-    let (broken, asked) = server(Box::new(|_, _| Reply::HangUp)).await;
-    let (good, calls) = server(Box::new(|_, _| ok(&pb::RangeResponse::default()))).await;
-    let client = connect(&[&broken, &good], &patient()).await;
-    let status = client.kv().put(pb::PutRequest::default()).await.expect_err("nobody knows");
+async fn lost_response_retries_read_but_not_write() {
+    let (broken_endpoint, broken_call_count) =
+        start_server(Box::new(|_, _| FakeReply::Disconnect)).await;
+    let (healthy_endpoint, healthy_call_count) =
+        start_server(Box::new(|_, _| reply_with(&pb::RangeResponse::default()))).await;
+
+    let client = connect(&[&broken_endpoint, &healthy_endpoint], &sequential_dial_options()).await;
+    let status = client.kv().put(pb::PutRequest::default()).await.expect_err("response is lost");
     assert!(is_transient(&status), "{status:?}");
-    assert_eq!((asked.load(SeqCst), calls.load(SeqCst)), (1, 0));
-    // The write fails, and the next call finds the other member. A read moves to the other member
-    // at once.
-    client.kv().put(pb::PutRequest::default()).await.expect("it is answered");
-    let client = connect(&[&broken, &good], &patient()).await;
-    client.kv().range(pb::RangeRequest::default()).await.expect("it is answered");
-    assert_eq!((asked.load(SeqCst), calls.load(SeqCst)), (2, 2));
+    assert_eq!((broken_call_count.load(SeqCst), healthy_call_count.load(SeqCst)), (1, 0));
+
+    // After the failed write, the next call goes to the healthy member.
+    client.kv().put(pb::PutRequest::default()).await.expect("put succeeds");
+
+    // A read fails over without returning an error.
+    let client = connect(&[&broken_endpoint, &healthy_endpoint], &sequential_dial_options()).await;
+    client.kv().range(pb::RangeRequest::default()).await.expect("range succeeds");
+    assert_eq!((broken_call_count.load(SeqCst), healthy_call_count.load(SeqCst)), (2, 2));
 }
 
 #[tokio::test]
-async fn a_read_goes_on_from_a_member_that_cannot_serve() {
-    let no_leader =
-        |_: &str, _: &HeaderMap| Reply::Refuse(Code::Unavailable, "etcdserver: no leader");
-    let (idle, asked) = server(Box::new(no_leader)).await;
-    let (good, _) = server(Box::new(|_, _| ok(&pb::RangeResponse::default()))).await;
-    let client = connect(&[&idle, &good], &patient()).await;
-    client.kv().range(pb::RangeRequest::default()).await.expect("it is answered");
-    // A refusal by the only member is returned at once.
-    let client = connect(&[&idle], &patient()).await;
-    let status = client.kv().range(pb::RangeRequest::default()).await.expect_err("refused");
-    assert_eq!((status.message(), asked.load(SeqCst)), ("etcdserver: no leader", 2));
+async fn read_fails_over_when_member_is_unavailable() {
+    let reply_no_leader =
+        |_: &str, _: &HeaderMap| FakeReply::Error(Code::Unavailable, "etcdserver: no leader");
+    let (leaderless_endpoint, call_count) = start_server(Box::new(reply_no_leader)).await;
+    let (healthy_endpoint, _) =
+        start_server(Box::new(|_, _| reply_with(&pb::RangeResponse::default()))).await;
+
+    let client =
+        connect(&[&leaderless_endpoint, &healthy_endpoint], &sequential_dial_options()).await;
+    client.kv().range(pb::RangeRequest::default()).await.expect("range succeeds");
+
+    // With no other member to try, the error is returned immediately.
+    let client = connect(&[&leaderless_endpoint], &sequential_dial_options()).await;
+    let status = client.kv().range(pb::RangeRequest::default()).await.expect_err("no leader");
+    assert_eq!((status.message(), call_count.load(SeqCst)), ("etcdserver: no leader", 2));
 }
 
-/// Returns the replies of a cluster whose tokens are valid for one call each.
-fn single_use_tokens() -> Handler {
-    let tokens = AtomicUsize::new(0);
-    let used = AtomicUsize::new(0);
+/// Returns a handler that issues tokens that are valid for one call each.
+fn single_use_token_handler() -> Handler {
+    let last_issued_token = AtomicUsize::new(0);
+    let last_used_token = AtomicUsize::new(0);
     Box::new(move |path, headers| {
         if path.ends_with("/Authenticate") {
-            let token = (tokens.fetch_add(1, SeqCst) + 1).to_string();
-            return ok(&pb::AuthenticateResponse { token, ..Default::default() });
+            let token = (last_issued_token.fetch_add(1, SeqCst) + 1).to_string();
+            return reply_with(&pb::AuthenticateResponse { token, ..Default::default() });
         }
-        let shown = headers.get("token").and_then(|token| token.to_str().ok()?.parse().ok());
-        let shown: usize = shown.expect("every call shows a token");
-        if used.fetch_max(shown, SeqCst) < shown {
-            ok(&pb::PutResponse::default())
+
+        let token: usize = headers
+            .get("token")
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .expect("every call carries a token");
+        if last_used_token.fetch_max(token, SeqCst) < token {
+            reply_with(&pb::PutResponse::default())
         } else {
-            Reply::Refuse(Code::Unauthenticated, INVALID_TOKEN)
+            FakeReply::Error(Code::Unauthenticated, INVALID_TOKEN)
         }
     })
 }
 
 #[tokio::test]
-async fn a_token_that_has_ended_is_replaced() {
-    let (server, calls) = server(single_use_tokens()).await;
+async fn expired_token_is_renewed_only_with_password() {
+    let (endpoint, call_count) = start_server(single_use_token_handler()).await;
     let login = Login::Password { user: "u".to_owned(), password: "p".to_owned() };
-    let options = Options { login: Some(login), ..patient() };
-    let client = connect(&[&server], &options).await;
+    let options = Options { login: Some(login), ..sequential_dial_options() };
+    let client = connect(&[&endpoint], &options).await;
+
     for _ in 0..3 {
-        client.kv().put(pb::PutRequest::default()).await.expect("a new token is taken");
+        client.kv().put(pb::PutRequest::default()).await.expect("the token is renewed");
     }
-    // Three logins, three writes, and two refused writes.
-    assert_eq!(calls.load(SeqCst), 8);
-    let request = || tokio_stream::iter([pb::LeaseKeepAliveRequest::default()]);
-    let refused = client.lease().lease_keep_alive(request()).await.expect_err("an old token");
-    assert!(client.can_resume(&refused).await, "{refused:?}");
-    client.lease().lease_keep_alive(request()).await.expect("a new token is taken");
-    // The client cannot replace a token from another source.
+    // Three logins, three successful writes and two rejected writes.
+    assert_eq!(call_count.load(SeqCst), 8);
+
+    // A stream is not retried automatically, but `can_resume` schedules a new login.
+    let make_requests = || tokio_stream::iter([pb::LeaseKeepAliveRequest::default()]);
+    let status = client.lease().lease_keep_alive(make_requests()).await.expect_err("expired token");
+    assert!(client.can_resume(&status).await, "{status:?}");
+    client.lease().lease_keep_alive(make_requests()).await.expect("the token is renewed");
+
+    // Without a password, the client cannot renew the token.
     let options = Options { login: Some(Login::Token("1".to_owned())), ..options };
-    let client = connect(&[&server], &options).await;
-    let refused = client.kv().put(pb::PutRequest::default()).await.expect_err("an old token");
-    assert_eq!((refused.message(), client.can_resume(&refused).await), (INVALID_TOKEN, false));
+    let client = connect(&[&endpoint], &options).await;
+    let status = client.kv().put(pb::PutRequest::default()).await.expect_err("expired token");
+    assert_eq!((status.message(), client.can_resume(&status).await), (INVALID_TOKEN, false));
 }
 
 #[tokio::test]
-async fn each_endpoint_has_its_reason() {
-    let endpoints = [closed()];
-    let options = patient();
-    // The search always takes its whole time, which grows until one attempt has ended within it.
-    let mut patience = Duration::from_millis(250);
-    let failed = loop {
-        let error = Client::connect_to_any(&endpoints, &options, patience).await.expect_err("none");
-        let ConnectError::Unreachable(failed) = error else { panic!("{error}") };
-        patience *= 2;
-        if failed[0].1.contains("refused") || patience > HANG_TIMEOUT {
-            break failed;
+async fn connect_to_any_reports_error_per_endpoint() {
+    let endpoints = [closed_port_address()];
+    let options = sequential_dial_options();
+
+    // Connecting always uses up the whole timeout, so start with a short one and double it
+    // until an attempt completes in time.
+    let mut connect_timeout = Duration::from_millis(250);
+    let endpoint_errors = loop {
+        let error = Client::connect_to_any(&endpoints, &options, connect_timeout)
+            .await
+            .expect_err("the port is closed");
+        let ConnectError::Unreachable(endpoint_errors) = error else { panic!("{error}") };
+        connect_timeout *= 2;
+        let (_, message) = &endpoint_errors[0];
+        if message.contains("refused") || connect_timeout > HANG_TIMEOUT {
+            break endpoint_errors;
         }
     };
-    let refused = format!("dial tcp {}: connect: connection refused", endpoints[0]);
-    assert_eq!(failed, [(endpoints[0].clone(), refused)]);
-    let wrong = Client::connect_to_any(&["nowhere".to_owned()], &options, HANG_TIMEOUT).await;
-    assert!(matches!(wrong, Err(ConnectError::Endpoint(_))), "told at once");
+
+    let expected_message = format!("dial tcp {}: connect: connection refused", endpoints[0]);
+    assert_eq!(endpoint_errors, [(endpoints[0].clone(), expected_message)]);
+}
+
+#[tokio::test]
+async fn connect_to_any_rejects_invalid_endpoint() {
+    let options = sequential_dial_options();
+    let result = Client::connect_to_any(&["nowhere".to_owned()], &options, HANG_TIMEOUT).await;
+    assert!(matches!(result, Err(ConnectError::Endpoint(_))), "must fail without retrying");
 }
