@@ -1,7 +1,7 @@
-//! Accept threads: accept connections, detect their protocol, and do TLS handshakes.
+//! The accept threads, which accept connections, detect their protocol and perform TLS handshakes.
 //!
-//! A connection reaches its shard together with the first bytes of its first request. So a burst of
-//! new connections does not delay the shards, which serve requests and carry raft messages.
+//! A connection is only handed to a shard once its first request starts to arrive. This keeps a
+//! burst of new connections from delaying the shards, which serve requests and carry Raft messages.
 
 use std::io;
 use std::pin::pin;
@@ -24,24 +24,26 @@ use super::rewind::{Protocol, Rewind};
 use super::shutdown::Shutdown;
 use super::socket::{DetachedSocket, Socket};
 
-/// Pause after a failed accept. Go's `net/http` begins with 5 ms and doubles it.
-const ACCEPT_RETRY: Duration = Duration::from_millis(20);
+/// Delay after a failed accept. Go's `net/http` starts at 5 ms and doubles it.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An accepted connection on its way to its shard.
+/// A connection that has completed its handshake and is ready to be served by a shard.
+// RENAME Accepted=AcceptedConnection
 pub struct Accepted {
-    /// The connection's bytes.
+    /// The plaintext or TLS stream.
     pub io: ClientStream,
     /// Protocol that the client speaks.
     pub protocol: Protocol,
     /// Kind of the listener that accepted the connection.
+    // RENAME listener=listener_kind
     pub listener: ListenerKind,
     /// Common name of the client certificate, if it is a user name.
     pub common_name: Option<String>,
-    /// Ends the connection when its certificate is revoked.
+    /// Closes the connection if its certificate is revoked.
     pub revocation_guard: Option<RevocationGuard>,
-    /// Counts against the limit for all connections.
+    /// The connection's slot within the connection limit, or a spare slot.
     pub permit: OwnedSemaphorePermit,
-    /// Whether the connection is a probe beyond that limit, and must end after one request.
+    /// Whether this is a probe admitted over the limit, which must close after one request.
     pub is_spare: bool,
     /// Limits for the connection while its client is untrusted.
     pub admission: Admission,
@@ -52,13 +54,21 @@ pub struct NewConnection {
     socket: DetachedSocket,
     remote: String,
     /// Index of the listener that accepted it.
-    listener: usize,
-    /// One of the listener's spare places, until the connection has a regular one.
-    spare: OwnedSemaphorePermit,
+    listener_index: usize,
+    /// One of the listener's spare slots, held until the connection gets a regular slot.
+    spare_permit: OwnedSemaphorePermit,
 }
 
-/// Function that is called when a client's certificate is refused, with the remote address and the
-/// reason.
+/// The slot that a connection occupies while it is being negotiated.
+struct ConnectionSlot {
+    permit: OwnedSemaphorePermit,
+    /// Whether `permit` is one of the listener's spares, which only probes may keep.
+    is_spare: bool,
+}
+
+/// A callback for rejected client certificates. Receives the listener kind, the remote address
+/// and the reason.
+// RENAME RefusalHook=CertRejectionHook
 pub type RefusalHook = Arc<dyn Fn(ListenerKind, &str, &str) + Send + Sync>;
 
 /// State that the accept threads of a server share.
@@ -68,35 +78,38 @@ pub struct AcceptLoop {
     pub listeners: Arc<[Listener]>,
     /// Limits for the connections of clients or peers.
     pub admission: Arc<AdmissionControl>,
-    /// Limits for the connections of the metrics listeners, which clients cannot use up.
+    /// Separate limits for the metrics listeners, so that clients cannot exhaust them.
     pub metrics_admission: Arc<AdmissionControl>,
-    /// Channels to the shards, used in turn. These channels and those of [`NewConnection`]s are
-    /// unbounded. Their content is bounded, because each connection holds a permit.
+    /// Channels to the shards, used round-robin. These and the [`NewConnection`] channels need
+    /// no bound of their own, because every queued connection holds a permit.
     pub shards: Vec<mpsc::UnboundedSender<Accepted>>,
-    /// Ends the accept threads.
+    /// Signals the accept threads to exit.
     pub shutdown: Shutdown,
     /// Whether client listeners accept connections. Other listeners always do.
     pub accepts_clients: watch::Receiver<bool>,
-    /// Called when a client's certificate is refused.
+    /// Called when a client's certificate is rejected.
+    // RENAME on_refusal=on_cert_rejected
     pub on_refusal: Option<RefusalHook>,
     /// Time after which a peer connection is closed if the peer has not acknowledged written data.
     pub peer_write_timeout: Duration,
-    /// Time limit for a handshake.
+    /// Time limit for the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Time limit for the first bytes, and for those after a handshake.
+    /// Time limit for the first request to start arriving, after connecting or the handshake.
     pub header_timeout: Duration,
 }
 
 impl AcceptLoop {
-    /// Runs an accept thread on the current thread until the server stops. `acceptors` distribute
-    /// new connections to `negotiators` in turn. This thread negotiates the connections that arrive
-    /// in `new_connections`. `report_progress` runs beside them.
+    /// Turns the current thread into an accept thread until the server stops.
+    ///
+    /// `acceptors`, each paired with the index of its listener, distribute new connections
+    /// round-robin to `negotiators`. This thread negotiates the connections that it receives
+    /// from `new_connections`. `report_progress` runs concurrently.
     ///
     /// # Errors
-    /// The runtime could not be built.
+    /// Fails if the tokio runtime cannot be built.
     pub fn run(
         self,
-        number: usize,
+        thread_index: usize,
         acceptors: Vec<(usize, Acceptor)>,
         negotiators: Vec<mpsc::UnboundedSender<NewConnection>>,
         new_connections: mpsc::UnboundedReceiver<NewConnection>,
@@ -108,47 +121,52 @@ impl AcceptLoop {
             .thread_name("handshake-files")
             .enable_all()
             .build()?;
-        let serving = self.serve(number, acceptors, negotiators, new_connections);
-        // As a task, the report would wait behind thousands of handshakes.
+
+        let serve_future = self.serve(thread_index, acceptors, negotiators, new_connections);
+        // If `report_progress` were a spawned task, thousands of handshakes could delay it.
         LocalSet::new().block_on(&runtime, async {
             tokio::select! {
-                () = serving => {}
+                () = serve_future => {}
                 () = report_progress => {}
             }
         });
-        // A file that hangs must not delay the shutdown.
+
+        // A hung file read must not delay shutdown.
         runtime.shutdown_background();
         Ok(())
     }
 
     async fn serve(
         self,
-        number: usize,
+        thread_index: usize,
         acceptors: Vec<(usize, Acceptor)>,
         negotiators: Vec<mpsc::UnboundedSender<NewConnection>>,
         mut new_connections: mpsc::UnboundedReceiver<NewConnection>,
     ) {
         let accept_loop = Rc::new(self);
-        let mut accepting = JoinSet::new();
-        for (listener, acceptor) in acceptors {
-            accepting.spawn_local(accept(
+        let mut accept_tasks = JoinSet::new();
+        for (listener_index, acceptor) in acceptors {
+            accept_tasks.spawn_local(accept_connections(
                 Rc::clone(&accept_loop),
-                listener,
+                listener_index,
                 acceptor,
                 negotiators.clone(),
             ));
         }
         drop(negotiators);
-        let mut negotiating = JoinSet::new();
-        // Each accept thread begins with another shard.
-        let mut turn = number;
+
+        let mut negotiation_tasks = JoinSet::new();
+        // Each accept thread starts its round-robin at a different shard.
+        let mut next_shard = thread_index;
         loop {
             tokio::select! {
                 Some(connection) = new_connections.recv() => {
-                    negotiating.spawn_local(negotiate(Rc::clone(&accept_loop), connection, turn));
-                    turn += 1;
+                    let task =
+                        negotiate_connection(Rc::clone(&accept_loop), connection, next_shard);
+                    negotiation_tasks.spawn_local(task);
+                    next_shard += 1;
                 }
-                Some(_) = negotiating.join_next() => {}
+                Some(_) = negotiation_tasks.join_next() => {}
                 () = accept_loop.shutdown.wait() => break,
             }
         }
@@ -157,10 +175,10 @@ impl AcceptLoop {
 }
 
 /// Accepts connections until the server stops. At the connection limit it accepts a few more, so
-/// that probes are answered. Further clients wait in the kernel's queue.
-async fn accept(
+/// that health probes still get a response. Further clients wait in the kernel's accept queue.
+async fn accept_connections(
     accept_loop: Rc<AcceptLoop>,
-    listener: usize,
+    listener_index: usize,
     acceptor: Acceptor,
     negotiators: Vec<mpsc::UnboundedSender<NewConnection>>,
 ) {
@@ -171,50 +189,60 @@ async fn accept(
             return;
         }
     };
-    if accept_loop.listeners[listener].kind.serves_clients() {
-        let mut ready = accept_loop.accepts_clients.clone();
-        // An error means that the member shuts down before it is ready.
-        if ready.wait_for(|ready| *ready).await.is_err() {
+
+    if accept_loop.listeners[listener_index].kind.serves_clients() {
+        let mut accepts_clients = accept_loop.accepts_clients.clone();
+        // An error means that the member shut down before it became ready.
+        if accepts_clients.wait_for(|is_ready| *is_ready).await.is_err() {
             return;
         }
     }
-    let mut turn = 0;
-    let spares = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
+
+    let mut next_negotiator = 0;
+    let spare_permits = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
     loop {
-        let Ok(spare) = Arc::clone(&spares).acquire_owned().await else { return };
+        let Ok(spare_permit) = Arc::clone(&spare_permits).acquire_owned().await else { return };
         let (socket, remote) = match tokio_listener.accept().await {
-            Ok(accepted) => accepted,
+            Ok(connection) => connection,
             Err(error) => {
                 tracing::warn!(error = %error, "failed to accept a connection");
                 // Most likely there are no free file descriptors, which may change soon.
-                tokio::time::sleep(ACCEPT_RETRY).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let connection = NewConnection { socket, remote, listener, spare };
-        if negotiators[turn % negotiators.len()].send(connection).is_err() {
+
+        let connection = NewConnection { socket, remote, listener_index, spare_permit };
+        if negotiators[next_negotiator % negotiators.len()].send(connection).is_err() {
             return;
         }
-        turn += 1;
+        next_negotiator += 1;
     }
 }
 
 /// Negotiates a connection and sends it to a shard. Drops a connection that fails before its first
 /// request.
-async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn: usize) {
-    let NewConnection { socket, remote, listener, spare } = connection;
-    let listener = &accept_loop.listeners[listener];
+async fn negotiate_connection(
+    accept_loop: Rc<AcceptLoop>,
+    connection: NewConnection,
+    next_shard: usize,
+) {
+    let NewConnection { socket, remote, listener_index, spare_permit } = connection;
+    let listener = &accept_loop.listeners[listener_index];
     let admission = match listener.kind {
         ListenerKind::Metrics => Admission::new(&accept_loop.metrics_admission, &remote),
         _ => Admission::new(&accept_loop.admission, &remote),
     };
-    let mut permit = (spare, true);
-    let opened = {
-        let opening = pin!(open(&accept_loop, listener, socket, &admission, &mut permit));
-        admission.run(opening).await
+
+    let mut slot = ConnectionSlot { permit: spare_permit, is_spare: true };
+    let result = {
+        let negotiation =
+            pin!(detect_protocol_and_admit(&accept_loop, listener, socket, &admission, &mut slot));
+        admission.run(negotiation).await
     };
-    let Negotiated { mut io, protocol, revocation_guard } = match opened {
-        Some(Ok(Some(opened))) => opened,
+    let NegotiatedStream { mut io, protocol, revocation_guard } = match result {
+        Some(Ok(Some(stream))) => stream,
+        // The client sent nothing, or admission control closed the connection.
         Some(Ok(None)) | None => return,
         Some(Err(error)) => {
             if error.kind() == io::ErrorKind::PermissionDenied
@@ -222,22 +250,27 @@ async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn:
             {
                 on_refusal(listener.kind, &remote, &error.to_string());
             }
-            return log_rejected(listener.kind, &remote, &error);
+            log_rejected_connection(listener.kind, &remote, &error);
+            return;
         }
     };
+
     let mut common_name = None;
     if let (ClientStream::Tls(stream), Some(tls)) = (&mut io, &listener.tls) {
-        common_name = tls.user_of(stream.inner().get_ref().1.peer_certificates());
+        let (_, session) = stream.inner().get_ref();
+        common_name = tls.user_of(session.peer_certificates());
     }
+
+    // The shard registers the socket with its own runtime.
     if io.deregister().is_err() {
         return;
     }
-    let kind = listener.kind;
-    let (permit, is_spare) = permit;
-    let accepted = Accepted {
+
+    let ConnectionSlot { permit, is_spare } = slot;
+    let connection = Accepted {
         io,
         protocol,
-        listener: kind,
+        listener: listener.kind,
         common_name,
         revocation_guard,
         permit,
@@ -245,45 +278,48 @@ async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn:
         admission,
     };
     // If the shard is gone, the connection is dropped.
-    let _ = accept_loop.shards[turn % accept_loop.shards.len()].send(accepted);
+    let _ = accept_loop.shards[next_shard % accept_loop.shards.len()].send(connection);
 }
 
-/// Detects the protocol, and waits for a place. `permit`
-/// has the connection's place, and whether that is a spare one. Only a probe keeps a spare place.
-async fn open(
+/// Detects the protocol while waiting for a regular connection slot, which replaces the spare one
+/// in `slot`. Only a probe may proceed on its spare slot.
+async fn detect_protocol_and_admit(
     accept_loop: &AcceptLoop,
     listener: &Listener,
     socket: DetachedSocket,
     admission: &Admission,
-    permit: &mut (OwnedSemaphorePermit, bool),
-) -> io::Result<Option<Negotiated>> {
-    let detecting = async {
-        let detected = detect_protocol(accept_loop, listener, socket, admission).await;
-        let Ok(Some(opened)) = &detected else { return (detected, false) };
-        let is_probe = listener.kind == ListenerKind::Metrics || opened.io.is_probe();
-        (detected, !is_probe)
+    slot: &mut ConnectionSlot,
+) -> io::Result<Option<NegotiatedStream>> {
+    let detection = async {
+        let result = detect_protocol(accept_loop, listener, socket, admission).await;
+        let Ok(Some(stream)) = &result else { return (result, false) };
+        let is_probe = listener.kind == ListenerKind::Metrics || stream.io.is_probe();
+        (result, !is_probe)
     };
-    let mut detecting = pin!(detecting);
-    // Boxed, because thousands of silent connections have their places and keep this future.
-    let mut placing = Box::pin(admission.take_place());
+    let mut detection = pin!(detection);
+
+    // Boxed so that it can be freed early: thousands of silent connections may already have a
+    // slot and still be waiting in this function.
+    let mut pending_permit = Box::pin(admission.take_place());
     tokio::select! {
         biased;
-        place = &mut placing => {
-            *permit = (place, false);
-            drop(placing);
-            detecting.await.0
+        permit = &mut pending_permit => {
+            *slot = ConnectionSlot { permit, is_spare: false };
+            drop(pending_permit);
+            let (result, _) = detection.await;
+            result
         }
-        (detected, is_client) = &mut detecting => {
-            if is_client {
-                *permit = (placing.await, false);
+        (result, needs_regular_slot) = &mut detection => {
+            if needs_regular_slot {
+                *slot = ConnectionSlot { permit: pending_permit.await, is_spare: false };
             }
-            detected
+            result
         }
     }
 }
 
-/// Logs a refused connection with the messages of etcd, which operators' scripts look for.
-fn log_rejected(kind: ListenerKind, remote: &str, error: &io::Error) {
+/// Logs a rejected connection with upstream's messages, which operators' scripts search for.
+fn log_rejected_connection(kind: ListenerKind, remote: &str, error: &io::Error) {
     match kind {
         ListenerKind::Peer => {
             tracing::warn!("remote-addr" = remote, error = %error, "rejected connection on peer endpoint");
@@ -298,101 +334,115 @@ fn log_rejected(kind: ListenerKind, remote: &str, error: &io::Error) {
 }
 
 /// A connection whose protocol is known.
-struct Negotiated {
+struct NegotiatedStream {
     io: ClientStream,
     protocol: Protocol,
     revocation_guard: Option<RevocationGuard>,
 }
 
-/// Detects the protocol, and does the TLS handshake if there is one. Returns `None` if the client
-/// has sent nothing.
+/// Detects the protocol, and performs the TLS handshake if the client starts one. Returns `None`
+/// if the client disconnects or times out without sending a request.
 ///
 /// # Errors
-/// The connection failed before its first request.
+/// Fails if the socket cannot be registered, the handshake fails, or the listener does not accept
+/// the client's choice of TLS or plaintext.
 async fn detect_protocol(
     accept_loop: &AcceptLoop,
     listener: &Listener,
     socket: DetachedSocket,
     admission: &Admission,
-) -> io::Result<Option<Negotiated>> {
+) -> io::Result<Option<NegotiatedStream>> {
     let mut socket = Socket::from(socket);
     socket.register()?;
     if listener.kind == ListenerKind::Peer {
         socket.set_write_timeout(accept_loop.peer_write_timeout);
     }
-    let plain = listener.plain;
-    let (timeout, limit) = match plain {
-        true => (accept_loop.header_timeout, Limit::HeaderSeconds),
-        false => (accept_loop.handshake_timeout, Limit::HandshakeSeconds),
+
+    let allows_plaintext = listener.plain;
+    let (timeout, limit) = if allows_plaintext {
+        (accept_loop.header_timeout, Limit::HeaderSeconds)
+    } else {
+        (accept_loop.handshake_timeout, Limit::HandshakeSeconds)
     };
-    let peeked = tokio::time::timeout(timeout, Rewind::peek_protocol(socket)).await;
-    // A client that resets the connection before it sends a byte is a port probe.
-    let Ok(Ok((protocol, io))) = peeked.inspect_err(|_| limit.refuse(admission.remote())) else {
+    let Ok(peek_result) = tokio::time::timeout(timeout, Rewind::peek_protocol(socket)).await else {
+        limit.refuse(admission.remote());
         return Ok(None);
     };
+    // A client that resets the connection without sending anything was only probing the port.
+    let Ok((protocol, io)) = peek_result else {
+        return Ok(None);
+    };
+
     match (protocol, &listener.tls) {
         (Protocol::Closed, _) => Ok(None),
         (Protocol::Tls, Some(tls)) => {
-            // Boxed, so that a silent connection takes little memory.
+            // Boxed to keep this future small for connections that never send anything.
             Box::pin(tls_handshake(accept_loop, tls, io, admission)).await
         }
         (Protocol::Tls, None) => {
             Err(io::Error::new(io::ErrorKind::InvalidData, "a TLS handshake on a plain listener"))
         }
-        (Protocol::Http1 | Protocol::Http2, _) if !plain => {
-            let text = "tls: first record does not look like a TLS handshake";
-            Err(io::Error::new(io::ErrorKind::InvalidData, text))
+        (Protocol::Http1 | Protocol::Http2, _) if !allows_plaintext => {
+            let message = "tls: first record does not look like a TLS handshake";
+            Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
-        (protocol, _) => {
-            Ok(Some(Negotiated { io: ClientStream::Plain(io), protocol, revocation_guard: None }))
-        }
+        (protocol, _) => Ok(Some(NegotiatedStream {
+            io: ClientStream::Plain(io),
+            protocol,
+            revocation_guard: None,
+        })),
     }
 }
 
-/// Error for a client whose certificate was refused.
-fn permission_denied(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, why)
+/// Creates the error for a rejected client certificate.
+fn permission_denied(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, error)
 }
 
-/// Does a TLS handshake, checks the certificate, and detects the protocol inside.
+/// Performs the TLS handshake, checks the client certificate and detects the inner protocol.
 async fn tls_handshake(
     accept_loop: &AcceptLoop,
     tls: &Arc<ServerTls>,
     io: Rewind<Socket>,
     admission: &Admission,
-) -> io::Result<Option<Negotiated>> {
+) -> io::Result<Option<NegotiatedStream>> {
     let remote = admission.remote();
-    let timed_out = |_| {
+    let report_timeout = |_| {
         Limit::HandshakeSeconds.refuse(remote);
         io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
     };
-    let accepting = async { TlsAcceptor::from(tls.reloaded().await).accept(io).await };
-    let accepted = tokio::time::timeout(accept_loop.handshake_timeout, accepting).await;
-    let stream = accepted.map_err(timed_out)?.map_err(|error| {
+    let handshake = async { TlsAcceptor::from(tls.reloaded().await).accept(io).await };
+    let handshake_result = tokio::time::timeout(accept_loop.handshake_timeout, handshake).await;
+    let stream = handshake_result.map_err(report_timeout)?.map_err(|error| {
         if is_refusal(&error) {
             permission_denied(reason(&error))
         } else {
             io::Error::new(error.kind(), reason(&error))
         }
     })?;
-    let certificates = stream.get_ref().1.peer_certificates();
+
+    let (_, session) = stream.get_ref();
+    let certificates = session.peer_certificates();
     let revocation_guard = tls.register_connection(certificates).map_err(permission_denied)?;
-    let checking = tls.check_san(certificates, remote);
-    // The check looks host names up, and the resolver may be slow.
-    let checked = tokio::time::timeout(accept_loop.handshake_timeout, checking).await;
-    checked.map_err(timed_out)?.map_err(permission_denied)?;
-    // The server has verified every certificate that it requested.
+    let san_check = tls.check_san(certificates, remote);
+    // The SAN check resolves host names, which may be slow.
+    let san_result = tokio::time::timeout(accept_loop.handshake_timeout, san_check).await;
+    san_result.map_err(report_timeout)?.map_err(permission_denied)?;
+
+    // Any certificate that the client presented was verified during the handshake.
     if certificates.is_some() {
         admission.mark_trusted();
     }
-    let peeking = tokio::time::timeout(accept_loop.header_timeout, Rewind::peek_protocol(stream));
-    let peeked = run_until_revoked(revocation_guard.as_ref(), peeking).await;
-    if matches!(peeked, Some(Err(_))) {
+
+    let peek_future =
+        tokio::time::timeout(accept_loop.header_timeout, Rewind::peek_protocol(stream));
+    let peek_result = run_until_revoked(revocation_guard.as_ref(), peek_future).await;
+    if matches!(peek_result, Some(Err(_))) {
         Limit::HeaderSeconds.refuse(remote);
     }
-    let Some(Ok(Ok((protocol, io)))) = peeked else { return Ok(None) };
+    let Some(Ok(Ok((protocol, io)))) = peek_result else { return Ok(None) };
     if protocol == Protocol::Closed {
         return Ok(None);
     }
-    Ok(Some(Negotiated { io: ClientStream::Tls(Box::new(io)), protocol, revocation_guard }))
+    Ok(Some(NegotiatedStream { io: ClientStream::Tls(Box::new(io)), protocol, revocation_guard }))
 }

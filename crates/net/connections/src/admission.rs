@@ -1,9 +1,9 @@
-//! Admission control: the memory of a connection and its calls.
+//! Admission control, which accounts for the memory used by a connection and its calls.
 //!
-//! A connection is untrusted until it shows a certificate or a valid token, or logs in.
-//! Without authentication a complete request is enough. The calls of an untrusted connection count
-//! until they are answered, and so does its data while authentication is on. It is read only as far
-//! as that has room. `docs/design/memory.md` has the reasons.
+//! A connection is untrusted until it presents a certificate or a valid token, or logs in. If
+//! authentication is disabled, one complete request is enough. The calls of an untrusted connection
+//! are charged to [`Account::Untrusted`] until they complete, and so is its data if authentication
+//! is enabled. Reading pauses while that account is full. See `docs/design/memory.md`.
 
 mod open_request;
 #[cfg(test)]
@@ -31,88 +31,107 @@ use tokio::time::{Sleep, sleep};
 use super::connection_permit::connection_permit;
 pub use open_request::{Counted, OpenRequest};
 
-/// Interval at which a connection without a place looks for one to close. A probe has shown itself
-/// before the first look.
+/// How often a connection that is waiting for a slot tries to evict another one. The initial delay
+/// gives a probe, which needs no slot, time to identify itself.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
-/// The window of an HTTP/2 connection, in windows of its streams.
-const CONNECTION_WINDOWS: usize = 2_048;
+/// Size of an HTTP/2 connection's flow control window, as a multiple of the stream window.
+const STREAM_WINDOWS_PER_CONNECTION: usize = 2_048;
 
-/// Returns the flow control window of an HTTP/2 stream in bytes: 32 KiB at a limit of 256 MiB, and
-/// 1 MiB from 8 GiB on. A message that waits for memory holds at most this much.
+/// Returns the flow control window of an HTTP/2 stream in bytes. It scales from 32 KiB at a memory
+/// limit of 256 MiB to 1 MiB at 8 GiB, and bounds the data buffered for a waiting message.
 pub fn stream_window(budget: &Budget) -> u32 {
     (budget.limit() / 8_192).clamp(32 << 10, 1 << 20) as u32
 }
 
-/// Sets the limits of an HTTP/2 server. Only memory limits the number of calls, unless
-/// `max_concurrent_streams` does.
+/// Configures the limits of an HTTP/2 server. If `max_concurrent_streams` is `u32::MAX`, the
+/// number of calls is limited only by memory.
+// RENAME limit_http2=configure_http2_limits
 pub fn limit_http2<E>(
     builder: &mut http2::Builder<E>,
     budget: &Budget,
     max_concurrent_streams: u32,
 ) {
     let window = stream_window(budget);
+    let connection_window = (window * STREAM_WINDOWS_PER_CONNECTION as u32).min(i32::MAX as u32);
     builder
         .max_concurrent_streams(Some(max_concurrent_streams).filter(|max| *max < u32::MAX))
         .max_pending_accept_reset_streams(RESET_CALLS_MAX)
         .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
         .initial_stream_window_size(window)
-        .initial_connection_window_size((window * CONNECTION_WINDOWS as u32).min(i32::MAX as u32));
+        .initial_connection_window_size(connection_window);
 }
 
-/// The memory and the file descriptors that the connections of some listeners share.
+/// The memory and file descriptors shared by all connections of a group of listeners.
 pub struct AdmissionControl {
     budget: Arc<Budget>,
     stall_timeout: Duration,
-    descriptors: Arc<Semaphore>,
-    /// Untrusted connections with a place and its time, by number, so the oldest first.
-    untrusted: Mutex<BTreeMap<u64, (Instant, Client)>>,
-    next_number: AtomicU64,
+    descriptor_permits: Arc<Semaphore>,
+    /// Untrusted connections that hold a slot, keyed by connection ID and thus oldest first.
+    untrusted_connections: Mutex<BTreeMap<u64, UntrustedConnection>>,
+    next_connection_id: AtomicU64,
+}
+
+/// A connection that may be evicted in favor of a new one.
+struct UntrustedConnection {
+    admitted_at: Instant,
+    client: Client,
 }
 
 impl AdmissionControl {
-    /// Makes the admission control for up to `connections` connections. A connection may hold memory
-    /// for `stall_timeout` without progress while others wait.
+    /// Admits up to `max_connections` connections. A connection that makes no progress for
+    /// `stall_timeout` is closed if others are waiting for its memory.
     pub fn new(
         budget: Arc<Budget>,
-        connections: usize,
+        max_connections: usize,
         stall_timeout: Duration,
     ) -> AdmissionControl {
-        let descriptors = Arc::new(Semaphore::new(connections.clamp(1, Semaphore::MAX_PERMITS)));
-        let (untrusted, next_number) = Default::default();
-        AdmissionControl { budget, stall_timeout, descriptors, untrusted, next_number }
+        let permit_count = max_connections.clamp(1, Semaphore::MAX_PERMITS);
+        AdmissionControl {
+            budget,
+            stall_timeout,
+            descriptor_permits: Arc::new(Semaphore::new(permit_count)),
+            untrusted_connections: Mutex::default(),
+            next_connection_id: AtomicU64::default(),
+        }
     }
 
     /// Closes the oldest untrusted connection, unless it is younger than the stall timeout.
+    /// Returns whether a connection was closed.
     fn evict_oldest(&self) -> bool {
-        let mut untrusted = self.untrusted.lock();
-        let oldest =
-            untrusted.first_entry().filter(|it| it.get().0.elapsed() >= self.stall_timeout);
-        let Some((_, oldest)) = oldest.map(|oldest| oldest.remove()) else { return false };
-        drop(untrusted);
-        oldest.close(Limit::Memory);
+        let mut untrusted_connections = self.untrusted_connections.lock();
+        let Some(oldest_entry) = untrusted_connections.first_entry() else { return false };
+        if oldest_entry.get().admitted_at.elapsed() < self.stall_timeout {
+            return false;
+        }
+
+        let connection = oldest_entry.remove();
+        drop(untrusted_connections);
+        connection.client.close(Limit::Memory);
         true
     }
 }
 
-/// The admission of one connection.
+/// The trust state and memory accounting of one connection.
+// RENAME Admission=ConnectionAdmission
 pub struct Admission {
     control: Arc<AdmissionControl>,
-    number: u64,
+    connection_id: u64,
     client: Client,
-    /// The memory of the connection itself.
-    place: Cell<Option<Reservation>>,
+    /// Covers the fixed overhead of an open connection.
+    connection_memory: Cell<Option<Reservation>>,
     is_trusted: Cell<bool>,
     /// Whether another component limits the received data.
     is_exempt: Cell<bool>,
-    /// Whether authentication is off.
-    has_access: Cell<bool>,
-    /// Counted bytes since the connection was idle, and the reservation for those beyond its own.
-    received: Cell<usize>,
+    is_auth_disabled: Cell<bool>,
+    /// Bytes charged to the connection since it was last idle.
+    received_bytes: Cell<usize>,
+    /// Covers the part of `received_bytes` that exceeds [`UNTRUSTED_GUARANTEED_BYTES`].
     reservation: RefCell<Option<Reservation>>,
-    wait: RefCell<Option<Wait>>,
+    /// Memory that must be granted before reading can resume.
+    pending_reservation: RefCell<Option<Wait>>,
     /// Number of [`OpenRequest`]s.
     open_requests: Cell<usize>,
-    /// Number of messages that wait for memory.
+    /// Number of messages that are waiting for memory.
     pub(crate) waiting_messages: Cell<usize>,
 }
 
@@ -123,7 +142,7 @@ impl std::fmt::Debug for Admission {
 }
 
 impl Default for Admission {
-    /// Returns the admission of a trusted client with a large budget of its own.
+    /// Creates the state for a trusted connection with a large budget of its own.
     fn default() -> Admission {
         let control = AdmissionControl::new(Arc::default(), 1, Duration::MAX);
         let admission = Admission::new(&Arc::new(control), "");
@@ -133,25 +152,26 @@ impl Default for Admission {
 }
 
 impl Admission {
-    /// Begins the admission of a connection from `remote`, which is empty on a unix socket.
+    /// Creates the state for a new, untrusted connection. `remote` is the client's address, or
+    /// empty for a unix socket.
     pub fn new(control: &Arc<AdmissionControl>, remote: &str) -> Admission {
         Admission {
             control: Arc::clone(control),
-            number: control.next_number.fetch_add(1, Ordering::Relaxed),
+            connection_id: control.next_connection_id.fetch_add(1, Ordering::Relaxed),
             client: Client::new(&control.budget, remote),
-            place: Cell::default(),
+            connection_memory: Cell::default(),
             is_trusted: Cell::default(),
             is_exempt: Cell::default(),
-            has_access: Cell::default(),
-            received: Cell::default(),
+            is_auth_disabled: Cell::default(),
+            received_bytes: Cell::default(),
             reservation: RefCell::default(),
-            wait: RefCell::default(),
+            pending_reservation: RefCell::default(),
             open_requests: Cell::default(),
             waiting_messages: Cell::default(),
         }
     }
 
-    /// Returns the holder of the connection's memory.
+    /// Returns the handle through which the connection reserves memory.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -166,111 +186,127 @@ impl Admission {
         self.is_trusted.get()
     }
 
-    /// Returns whether the calls count in [`Account::Untrusted`], and reading waits for that.
-    pub(crate) fn is_paced(&self) -> bool {
+    /// Returns whether calls are charged to [`Account::Untrusted`], so that reading pauses
+    /// while that account is full.
+    pub(crate) fn is_throttled(&self) -> bool {
         !self.is_trusted.get() && !self.is_exempt.get()
     }
 
-    /// Returns whether all received data counts there too.
-    pub(crate) fn is_counted(&self) -> bool {
-        self.is_paced() && !self.has_access.get()
+    /// Returns whether all received data is also charged to [`Account::Untrusted`].
+    pub(crate) fn charges_all_data(&self) -> bool {
+        self.is_throttled() && !self.is_auth_disabled.get()
     }
 
-    /// Returns whether a client without credentials has begun a large message, or many small ones.
+    /// Returns whether an unauthenticated client is sending a large message or many small ones.
     pub fn has_large_untrusted_requests(&self) -> bool {
-        self.is_counted()
+        self.charges_all_data()
             && (self.waiting_messages.get() > 0 || self.client.held(Account::Untrusted) > 0)
     }
 
-    /// Returns whether another message may wait. Waiting ones must leave a part of the connection's
-    /// window to those that have their memory.
-    pub(crate) fn has_window_to_wait(&self) -> bool {
-        self.waiting_messages.get() < CONNECTION_WINDOWS / 4 * 3
+    /// Returns whether another message may wait for memory. Waiting messages must leave part of
+    /// the connection window free, so that messages that already have memory can arrive.
+    pub(crate) fn can_queue_message(&self) -> bool {
+        self.waiting_messages.get() < STREAM_WINDOWS_PER_CONNECTION / 4 * 3
     }
 
-    /// Sets whether another component limits the received data, so that it does not count here. The
-    /// snapshot of a member that is not trusted yet may be longer than the memory limit.
-    pub fn set_exempt(&self, elsewhere: bool) {
-        self.is_exempt.set(elsewhere);
+    /// Sets whether received data is exempt from accounting because another component limits
+    /// it. A snapshot from a peer that is not yet trusted may exceed the memory limit.
+    pub fn set_exempt(&self, is_exempt: bool) {
+        self.is_exempt.set(is_exempt);
         self.mark_idle();
     }
 
-    /// Sets whether any client has access, so that its data need not count as that of a stranger.
-    pub fn set_access(&self, has_access: bool) {
-        self.has_access.set(has_access);
+    /// Sets whether authentication is disabled. If so, every client has full access, and its
+    /// data need not be charged as untrusted.
+    // RENAME set_access=set_auth_disabled
+    pub fn set_access(&self, is_auth_disabled: bool) {
+        self.is_auth_disabled.set(is_auth_disabled);
     }
 
-    /// Notes a complete request, which is enough for trust while authentication is off.
-    pub(crate) fn complete_request(&self) {
-        if self.has_access.get() {
+    /// Called after a complete request, which earns trust if authentication is disabled.
+    pub(crate) fn trust_if_auth_disabled(&self) {
+        if self.is_auth_disabled.get() {
             self.mark_trusted();
         }
     }
 
-    /// Notes a large message. If its frames are mixed with those of other calls, no request may be
-    /// complete within the memory for untrusted connections.
+    /// Records the start of a large message. If it is interleaved with other calls, the
+    /// untrusted account could fill up before any request completes, so it counts as complete.
     pub(crate) fn begin_large_message(&self) {
         if self.open_requests.get() > 1 {
-            self.complete_request();
+            self.trust_if_auth_disabled();
         }
     }
 
-    /// Marks the connection as trusted.
+    /// Marks the connection as trusted, which lifts its throttling and prevents its eviction.
     pub fn mark_trusted(&self) {
         if !self.is_trusted.replace(true) {
             self.mark_idle();
-            self.control.untrusted.lock().remove(&self.number);
+            self.control.untrusted_connections.lock().remove(&self.connection_id);
         }
     }
 
-    /// Waits for the memory of a connection and for a file descriptor, and closes untrusted
-    /// connections to free them. The caller keeps the permit while the socket is open.
+    /// Waits for the memory and the file descriptor that a connection needs, evicting untrusted
+    /// connections if necessary. The caller must hold the permit while the socket is open.
+    // RENAME take_place=acquire_slot
     pub async fn take_place(&self) -> OwnedSemaphorePermit {
         let control = &self.control;
-        let evicting = async {
+        let eviction_loop = async {
             loop {
                 sleep(EVICTION_INTERVAL).await;
                 if control.evict_oldest() {
-                    // A busy shard drops the connection late, which must not cost further ones.
+                    // A busy shard may be slow to drop the evicted connection. Give it time,
+                    // so that no further connections are evicted needlessly.
                     sleep(control.stall_timeout).await;
                 }
             }
         };
-        let placing = async {
-            let memory = self.client.reserve(Account::Connections, CONNECTION_BYTES);
+
+        let acquisition = async {
+            let pending_memory = self.client.reserve(Account::Connections, CONNECTION_BYTES);
             if control.budget.waiting(Account::Connections) == 1 {
                 tracing::warn!(
                     "connections have used up their memory: new connections wait until others \
                      close; raise the memory limit (--limits=memory-bytes)"
                 );
             }
-            let memory = memory.await;
-            self.place.set(memory.ok());
-            connection_permit(&control.descriptors).await.expect("it is never closed")
+            self.connection_memory.set(pending_memory.await.ok());
+            connection_permit(&control.descriptor_permits)
+                .await
+                .expect("the semaphore is never closed")
         };
+
         let permit = tokio::select! {
             biased;
-            permit = placing => permit,
-            never = evicting => never,
+            permit = acquisition => permit,
+            never = eviction_loop => never,
         };
+
         if !self.is_trusted() {
-            control.untrusted.lock().insert(self.number, (Instant::now(), self.client.clone()));
+            let mut untrusted_connections = control.untrusted_connections.lock();
+            let connection =
+                UntrustedConnection { admitted_at: Instant::now(), client: self.client.clone() };
+            untrusted_connections.insert(self.connection_id, connection);
         }
         permit
     }
 
-    /// Runs the work of the connection's task. Returns `None` if the connection must be closed.
+    /// Drives `work`, the connection's main future. Returns `None` if the connection stalled or
+    /// was evicted, and must be closed.
     ///
-    /// The connection judges itself, and counts ticks instead of time. A thread that pauses for a
-    /// minute sees one tick, so a stall of the server is never taken for one of the client.
+    /// Stalls are detected on the connection's own task, in ticks rather than elapsed time. A
+    /// thread that pauses for a minute sees one tick, so a client is never blamed for the pause.
     pub async fn run<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         let client = &self.client;
         let mut timer = None::<Pin<Box<Sleep>>>;
-        let mut is_known = false;
+        let mut is_waker_registered = false;
+
         poll_fn(|cx| {
-            if !std::mem::replace(&mut is_known, true) {
+            if !is_waker_registered {
+                is_waker_registered = true;
                 client.set_task(cx.waker());
             }
+
             while !client.is_closed() {
                 if let Poll::Ready(outcome) = work.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
@@ -278,8 +314,9 @@ impl Admission {
                 if timer.is_none() && !client.is_awaited() {
                     return Poll::Pending;
                 }
-                let tick = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
-                ready!(timer.get_or_insert_with(tick).as_mut().poll(cx));
+
+                let start_tick_timer = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
+                ready!(timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 timer = None;
                 if client.is_stalled() {
                     client.close(Limit::StallSeconds);
@@ -290,53 +327,64 @@ impl Admission {
         .await
     }
 
-    /// Ready while an untrusted connection may be read.
+    /// Returns `Ready` once an untrusted connection has enough memory to continue reading.
     pub(crate) fn poll_read(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let reserved = self.reservation.borrow().as_ref().map_or(0, Reservation::bytes);
-        let missing = self.received.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved);
-        let mut wait = self.wait.borrow_mut();
-        if missing > 0 {
-            // The bytes are in memory already, and only the next ones can wait.
-            self.keep(self.client.count(Account::Untrusted, missing));
-            wait.get_or_insert_with(|| self.client.reserve(Account::Untrusted, PROGRESS_BYTES));
+        let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, Reservation::bytes);
+        let unreserved_bytes =
+            self.received_bytes.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved_bytes);
+        let mut pending_reservation = self.pending_reservation.borrow_mut();
+        if unreserved_bytes > 0 {
+            // These bytes are already in memory, so only the next read can be delayed.
+            self.hold_until_idle(self.client.count(Account::Untrusted, unreserved_bytes));
+            pending_reservation
+                .get_or_insert_with(|| self.client.reserve(Account::Untrusted, PROGRESS_BYTES));
         }
-        if let Some(waiting) = &mut *wait {
-            ready!(Pin::new(waiting).poll(cx)).into_iter().for_each(|more| self.keep(more));
+
+        if let Some(future) = &mut *pending_reservation {
+            let result = ready!(Pin::new(future).poll(cx));
+            if let Ok(reservation) = result {
+                self.hold_until_idle(reservation);
+            }
         }
-        *wait = None;
+        *pending_reservation = None;
         Poll::Ready(())
     }
 
-    /// Adds room for received bytes, until the connection is idle.
-    pub(crate) fn keep(&self, more: Reservation) {
+    /// Adds `extra_memory` to the reservation for received data, and resumes reading.
+    pub(crate) fn hold_until_idle(&self, extra_memory: Reservation) {
         match &mut *self.reservation.borrow_mut() {
-            Some(reservation) => reservation.merge(more),
-            none => none.insert(more).set_awaited(true),
+            Some(reservation) => reservation.merge(extra_memory),
+            empty_slot => empty_slot.insert(extra_memory).set_awaited(true),
         }
-        if self.wait.try_borrow_mut().is_ok_and(|mut wait| wait.take().is_some()) {
+
+        // The borrow fails when called from `poll_read`, which needs no wakeup.
+        let Ok(mut pending_reservation) = self.pending_reservation.try_borrow_mut() else { return };
+        let was_waiting = pending_reservation.take().is_some();
+        drop(pending_reservation);
+        if was_waiting {
             self.client.wake();
         }
     }
 
     /// Counts received bytes, which may be held in memory.
     pub(crate) fn count_received(&self, bytes: usize) {
-        if !self.has_access.get() {
-            self.count_calls(bytes);
+        if !self.is_auth_disabled.get() {
+            self.count_call_memory(bytes);
         }
     }
 
-    /// Counts the memory of new calls.
-    pub(crate) fn count_calls(&self, bytes: usize) {
-        if self.is_paced() {
-            self.received.set(self.received.get().saturating_add(bytes));
+    /// Charges the memory used by new calls, if the connection is throttled.
+    pub(crate) fn count_call_memory(&self, bytes: usize) {
+        if self.is_throttled() {
+            self.received_bytes.set(self.received_bytes.get().saturating_add(bytes));
         }
     }
 
-    /// Returns the memory for received data, because that was freed.
+    /// Releases the reservation for received data. Call this once that data has been freed.
     pub fn mark_idle(&self) {
-        self.received.set(0);
+        self.received_bytes.set(0);
         self.reservation.take();
-        if self.wait.take().is_some() {
+        if self.pending_reservation.take().is_some() {
             self.client.wake();
         }
     }
@@ -344,6 +392,7 @@ impl Admission {
 
 impl Drop for Admission {
     fn drop(&mut self) {
+        // Removes the connection from the candidates for eviction.
         self.mark_trusted();
     }
 }

@@ -9,11 +9,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::rewind::Rewind;
 use super::socket::Socket;
 
-/// The connection's bytes, including those that protocol detection has read.
+/// An accepted stream, which replays the bytes consumed by protocol detection.
 pub enum ClientStream {
-    /// Without TLS.
+    /// A plaintext connection.
     Plain(Rewind<Socket>),
-    /// With TLS.
+    /// A TLS connection whose handshake has completed.
     Tls(Box<Rewind<tokio_rustls::server::TlsStream<Rewind<Socket>>>>),
 }
 
@@ -21,11 +21,14 @@ impl ClientStream {
     pub(crate) fn socket(&mut self) -> &mut Socket {
         match self {
             ClientStream::Plain(io) => io.inner(),
-            ClientStream::Tls(io) => io.inner().get_mut().0.inner(),
+            ClientStream::Tls(io) => {
+                let (transport, _) = io.inner().get_mut();
+                transport.inner()
+            }
         }
     }
 
-    /// Returns whether the first request asks for the health or the metrics of the server.
+    /// Returns whether the first request is for a health or metrics endpoint.
     pub(crate) fn is_probe(&self) -> bool {
         match self {
             ClientStream::Plain(io) => io.is_probe(),
@@ -41,7 +44,7 @@ impl ClientStream {
     /// Registers the socket with the runtime of the current thread.
     ///
     /// # Errors
-    /// The runtime could not register it.
+    /// Fails if the runtime's I/O driver rejects the socket.
     pub fn register(&mut self) -> io::Result<()> {
         self.socket().register()
     }

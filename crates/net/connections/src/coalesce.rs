@@ -1,8 +1,8 @@
-//! Write coalescing: sends all output of one poll in one write.
+//! Batches all output from one poll of a connection into a single write.
 //!
-//! hyper's HTTP/2 writes twice per response, however many responses are ready. This buffer collects
-//! the output of one poll of the connection and writes it when the poll ends. Measured, that saves
-//! at least half of the CPU time per request.
+//! hyper's HTTP/2 server writes twice per response, even if many responses are ready. This buffer
+//! collects the output and writes it at the end of the poll. In measurements, that saves at least
+//! half of the CPU time per request.
 
 use std::cell::RefCell;
 use std::io;
@@ -13,21 +13,21 @@ use std::task::{Context, Poll, ready};
 use mainstay_types::limits::CONNECTION_WRITE_BUFFER_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection's IO, shared by hyper and the task that drives hyper.
-pub struct CoalescedWrites<IO>(Rc<RefCell<Inner<IO>>>);
+/// A write-buffered connection, shared by hyper and the task that drives it.
+pub struct CoalescedWrites<IO>(Rc<RefCell<WriteBuffer<IO>>>);
 
-struct Inner<IO> {
+struct WriteBuffer<IO> {
     io: IO,
     buffer: Vec<u8>,
     /// Length at which the buffer is full.
-    max: usize,
-    written: usize,
-    /// The IO has accepted all bytes, but may not have sent them yet.
-    flushing: bool,
+    max_len: usize,
+    written_len: usize,
+    /// Whether `io` has accepted all bytes, but may not have sent them yet.
+    is_flushing: bool,
 }
 
 /// A larger buffer is freed once it is empty, so that idle connections use little memory.
-const KEPT_BYTES: usize = 8 * 1024;
+const RETAINED_CAPACITY_MAX: usize = 8 * 1024;
 
 impl<IO> Clone for CoalescedWrites<IO> {
     fn clone(&self) -> CoalescedWrites<IO> {
@@ -36,14 +36,15 @@ impl<IO> Clone for CoalescedWrites<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> CoalescedWrites<IO> {
-    /// Wraps the IO of a connection whose streams have a flow control window of `window` bytes.
+    /// Wraps a connection whose streams have a flow control window of `window` bytes.
     pub fn new(io: IO, window: u32) -> CoalescedWrites<IO> {
-        let max = CONNECTION_WRITE_BUFFER_BYTES_MAX.min(window as usize);
-        let inner = Inner { io, buffer: Vec::new(), max, written: 0, flushing: false };
+        let max_len = CONNECTION_WRITE_BUFFER_BYTES_MAX.min(window as usize);
+        let inner =
+            WriteBuffer { io, buffer: Vec::new(), max_len, written_len: 0, is_flushing: false };
         CoalescedWrites(Rc::new(RefCell::new(inner)))
     }
 
-    /// Returns the IO if this is its last handle. The buffer must be empty.
+    /// Returns the wrapped stream if this is the last handle. The buffer must be empty.
     pub fn into_inner(self) -> Option<IO> {
         Rc::try_unwrap(self.0).ok().map(|inner| inner.into_inner().io)
     }
@@ -54,36 +55,39 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> CoalescedWrites<IO> {
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> Inner<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> WriteBuffer<IO> {
     fn poll_write_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.is_empty() && !self.flushing {
+        if self.buffer.is_empty() && !self.is_flushing {
             return Poll::Ready(Ok(()));
         }
-        while self.written < self.buffer.len() {
-            let rest = &self.buffer[self.written..];
-            let count = ready!(Pin::new(&mut self.io).poll_write(cx, rest))?;
+
+        while self.written_len < self.buffer.len() {
+            let unwritten_data = &self.buffer[self.written_len..];
+            let count = ready!(Pin::new(&mut self.io).poll_write(cx, unwritten_data))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.written += count;
+            self.written_len += count;
         }
-        self.written = 0;
-        if self.buffer.capacity() > KEPT_BYTES {
+
+        self.written_len = 0;
+        if self.buffer.capacity() > RETAINED_CAPACITY_MAX {
             self.buffer = Vec::new();
         } else {
             self.buffer.clear();
         }
+
         // A TLS stream buffers bytes that the socket does not accept. Its flush is pending until
         // they are sent.
-        self.flushing = true;
+        self.is_flushing = true;
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-        self.flushing = false;
+        self.is_flushing = false;
         Poll::Ready(Ok(()))
     }
 
-    /// Ready while the buffer accepts more. If the buffer is full, writes it out first.
+    /// Returns `Ready` once the buffer has free space, writing it out first if it is full.
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.len() < self.max {
+        if self.buffer.len() < self.max_len {
             return Poll::Ready(Ok(()));
         }
         self.poll_write_buffer(cx)
@@ -116,14 +120,15 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.0.borrow_mut();
         ready!(inner.poll_capacity(cx))?;
-        let mut count = 0;
+
+        let mut accepted_len = 0;
         for buf in bufs {
-            // The rest of a large body stays with its owner, who counts it until it is written.
-            let taken = &buf[..buf.len().min(inner.max - inner.buffer.len())];
-            inner.buffer.extend_from_slice(taken);
-            count += taken.len();
+            // The excess of a large body stays with the caller, where it remains accounted for.
+            let chunk = &buf[..buf.len().min(inner.max_len - inner.buffer.len())];
+            inner.buffer.extend_from_slice(chunk);
+            accepted_len += chunk.len();
         }
-        Poll::Ready(Ok(count))
+        Poll::Ready(Ok(accepted_len))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -150,12 +155,12 @@ mod tests {
 
     use super::*;
 
-    /// An IO that buffers all bytes and sends them when flushed. The first `put_off` flushes are
-    /// pending.
+    /// Buffers all writes until they are flushed, like a TLS stream. The first
+    /// `delayed_flush_count` flushes return `Pending`.
     struct BufferedIo {
-        kept: Vec<u8>,
-        gone: Rc<RefCell<Vec<u8>>>,
-        put_off: usize,
+        buffered_data: Vec<u8>,
+        sent_data: Rc<RefCell<Vec<u8>>>,
+        delayed_flush_count: usize,
     }
 
     impl AsyncRead for BufferedIo {
@@ -174,18 +179,19 @@ mod tests {
             _: &mut Context<'_>,
             buf: &[u8],
         ) -> Poll<io::Result<usize>> {
-            self.kept.extend_from_slice(buf);
+            self.buffered_data.extend_from_slice(buf);
             Poll::Ready(Ok(buf.len()))
         }
 
         fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-            if self.put_off > 0 {
-                self.put_off -= 1;
+            if self.delayed_flush_count > 0 {
+                self.delayed_flush_count -= 1;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let kept = std::mem::take(&mut self.kept);
-            self.gone.borrow_mut().extend(kept);
+
+            let buffered_data = std::mem::take(&mut self.buffered_data);
+            self.sent_data.borrow_mut().extend(buffered_data);
             Poll::Ready(Ok(()))
         }
 
@@ -196,18 +202,23 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn data_buffered_by_tls_is_flushed() {
-        let gone = Rc::default();
-        let io = BufferedIo { kept: Vec::new(), gone: Rc::clone(&gone), put_off: 3 };
-        let mut gather = CoalescedWrites::new(io, u32::MAX);
-        gather.write_all(b"an answer").await.expect("there is room");
-        poll_fn(|cx| gather.poll_write_buffer(cx)).await.expect("it goes out");
-        assert_eq!(&gone.borrow()[..], b"an answer");
+        let sent_data = Rc::default();
+        let io = BufferedIo {
+            buffered_data: Vec::new(),
+            sent_data: Rc::clone(&sent_data),
+            delayed_flush_count: 3,
+        };
+        let mut writer = CoalescedWrites::new(io, u32::MAX);
+
+        writer.write_all(b"an answer").await.expect("the buffer has free space");
+        poll_fn(|cx| writer.poll_write_buffer(cx)).await.expect("flush succeeds");
+        assert_eq!(&sent_data.borrow()[..], b"an answer");
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_large_body_is_taken_in_parts() {
-        let (io, _unread) = tokio::io::duplex(1);
-        let taken = CoalescedWrites::new(io, u32::MAX).write(&vec![0; 1 << 20]).await;
-        assert_eq!(taken.ok(), Some(CONNECTION_WRITE_BUFFER_BYTES_MAX));
+    async fn coalesced_write_accepts_at_most_buffer_capacity() {
+        let (io, _peer) = tokio::io::duplex(1);
+        let write_result = CoalescedWrites::new(io, u32::MAX).write(&vec![0; 1 << 20]).await;
+        assert_eq!(write_result.ok(), Some(CONNECTION_WRITE_BUFFER_BYTES_MAX));
     }
 }

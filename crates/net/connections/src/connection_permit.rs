@@ -1,4 +1,4 @@
-//! The wait of a listener for a free file descriptor.
+//! Makes new connections wait for a free file descriptor.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,32 +6,38 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-/// Time between two warnings of a process.
+/// Minimum interval between warnings, across the whole process.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns a permit for one more connection. Warns if there is none, because clients then wait in
-/// the kernel's queue without any error.
+/// Waits for a permit to serve another connection. Logs a warning if none is available, because
+/// clients then wait in the kernel's accept queue without seeing an error.
 ///
 /// # Errors
-/// The semaphore is closed.
+/// Fails if the semaphore is closed.
+// RENAME connection_permit=acquire_connection_permit
 pub async fn connection_permit(
     permits: &Arc<Semaphore>,
 ) -> Result<OwnedSemaphorePermit, AcquireError> {
-    static WARNED: Mutex<Option<Instant>> = Mutex::new(None);
-    let is_due = || {
-        let mut warned = WARNED.lock();
-        let is_due = warned.is_none_or(|last| last.elapsed() >= WARN_INTERVAL);
-        if is_due {
-            *warned = Some(Instant::now());
-        }
-        is_due
-    };
-    if permits.available_permits() == 0 && is_due() {
-        tracing::warn!(
-            limit = mainstay_env_os::descriptor_limit(),
-            "too many open files: new connections wait until others close; raise the hard limit \
-             (ulimit -Hn, LimitNOFILE= of systemd)"
-        );
+    if permits.available_permits() == 0 {
+        warn_descriptors_exhausted();
     }
     Arc::clone(permits).acquire_owned().await
+}
+
+/// Logs a warning, at most once per [`WARN_INTERVAL`].
+fn warn_descriptors_exhausted() {
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+
+    let mut last_warning = LAST_WARNING.lock();
+    if last_warning.is_some_and(|time| time.elapsed() < WARN_INTERVAL) {
+        return;
+    }
+    *last_warning = Some(Instant::now());
+    drop(last_warning);
+
+    tracing::warn!(
+        limit = mainstay_env_os::descriptor_limit(),
+        "too many open files: new connections wait until others close; raise the hard limit \
+         (ulimit -Hn, LimitNOFILE= of systemd)"
+    );
 }

@@ -1,9 +1,9 @@
-//! Counts what one connection receives, and ends its turn after some frames.
+//! Accounts for the data that a connection receives, and keeps it from monopolizing its thread.
 //!
-//! The bytes of requests count against the memory of untrusted clients, which are read in small
-//! portions. h2 itself bounds the memory of the known floods: PING, SETTINGS, endless CONTINUATION
-//! frames, and data in tiny pieces. But h2 reads for as long as frames arrive, so other connections
-//! get their turn after [`FRAMES_PER_POLL_MAX`] frames of any kind.
+//! Untrusted connections are read in small chunks, and their requests are charged to the memory
+//! budget. h2 itself bounds the memory used by the known flood attacks: PING, SETTINGS, endless
+//! CONTINUATION frames and tiny DATA frames. However, h2 keeps reading as long as frames arrive, so
+//! the guard yields to other connections after [`FRAMES_PER_POLL_MAX`] frames of any type.
 
 use std::cell::Cell;
 use std::io;
@@ -23,8 +23,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::admission::Admission;
 use super::ping_policy::PingPolicy;
 
-/// Tells the reader of a connection when a new poll of its task begins. Within one poll, hyper
-/// reads again after each new call, even if the last read was pending.
+/// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
+/// because hyper reads again after each new call, even if the last read returned `Pending`.
 #[derive(Clone, Default)]
 pub struct PollTick(Rc<Cell<bool>>);
 
@@ -35,68 +35,77 @@ impl PollTick {
     }
 }
 
-/// A connection whose received bytes are counted.
+/// A connection wrapper that accounts for received data, and pauses reading during floods.
 pub struct FloodGuard<IO> {
     io: IO,
     admission: Rc<Admission>,
-    /// The number of calls when the socket began to refuse writes.
-    blocked_at: Option<u64>,
+    /// The call count at the time when writes started to block. `None` while they succeed.
+    calls_when_blocked: Option<u64>,
     tick: PollTick,
-    frames: Option<Frames>,
+    /// `None` for HTTP/1.
+    frame_counter: Option<FrameCounter>,
 }
 
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<Admission>) -> FloodGuard<IO> {
         let tick = PollTick::default();
-        FloodGuard { io, admission, blocked_at: None, tick, frames: None }
+        FloodGuard { io, admission, calls_when_blocked: None, tick, frame_counter: None }
     }
 
-    /// Wraps an HTTP/2 connection, beginning with the client's preface. `pings` limits the client's
-    /// pings.
+    /// Wraps an HTTP/2 connection whose client preface has not been consumed yet. `ping_policy`
+    /// limits how often the client may ping.
     pub fn http2(
         io: IO,
         admission: Rc<Admission>,
         tick: PollTick,
-        pings: Option<PingPolicy>,
+        ping_policy: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
-        FloodGuard { tick, frames: Some(Frames::new(pings)), ..FloodGuard::http1(io, admission) }
-    }
-
-    /// Returns whether the connection has had so many frames in this poll that other connections
-    /// come first.
-    fn has_had_its_turn(&mut self) -> bool {
-        let Some(frames) = &mut self.frames else { return false };
-        if self.tick.0.take() {
-            frames.in_this_poll = 0;
+        FloodGuard {
+            tick,
+            frame_counter: Some(FrameCounter::new(ping_policy)),
+            ..FloodGuard::http1(io, admission)
         }
-        frames.in_this_poll >= FRAMES_PER_POLL_MAX
     }
 
-    /// Returns whether too many calls have begun since the client stopped reading. h2 queues the
-    /// headers of each response, also those of a refusal.
+    /// Returns whether the connection has reached its frame limit for the current poll.
+    fn should_yield(&mut self) -> bool {
+        let Some(frame_counter) = &mut self.frame_counter else { return false };
+        if self.tick.0.take() {
+            frame_counter.frames_in_poll = 0;
+        }
+        frame_counter.frames_in_poll >= FRAMES_PER_POLL_MAX
+    }
+
+    /// Returns whether the client has started too many calls since it stopped reading. h2
+    /// queues response headers for every call, even a rejected one.
     fn has_unread_responses(&self) -> bool {
-        let most = if self.admission.is_paced() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
-        let calls = self.frames.as_ref().map(|frames| frames.calls);
-        calls.zip(self.blocked_at).is_some_and(|(calls, before)| calls - before >= most)
+        let Some(frame_counter) = &self.frame_counter else { return false };
+        let Some(calls_when_blocked) = self.calls_when_blocked else { return false };
+
+        let max_calls = if self.admission.is_throttled() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
+        frame_counter.call_count - calls_when_blocked >= max_calls
     }
 }
 
 impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
-    /// Reads a small portion.
-    fn poll_read_small(
+    /// Reads at most [`PROGRESS_BYTES`], and never past the next frame header.
+    fn poll_read_throttled(
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Two kilobytes could begin a hundred calls, so a read ends with the next frame header.
-        let next = |frames: &Frames| frames.skip + HEADER_BYTES - frames.seen;
-        let capacity = self.frames.as_ref().map_or(usize::MAX, next).min(PROGRESS_BYTES);
-        let capacity = capacity.min(buf.remaining());
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(capacity));
-        ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
-        let count = part.filled().len();
-        buf.advance(count);
+        // Just two kilobytes could start a hundred calls, so read one frame at a time.
+        let frame_limit = match &self.frame_counter {
+            Some(counter) => counter.skip_bytes + FRAME_HEADER_BYTES - counter.header_len,
+            None => usize::MAX,
+        };
+        let capacity = frame_limit.min(PROGRESS_BYTES).min(buf.remaining());
+
+        let mut limited_buf = ReadBuf::new(buf.initialize_unfilled_to(capacity));
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut limited_buf))?;
+        let read_len = limited_buf.filled().len();
+        buf.advance(read_len);
         Poll::Ready(Ok(()))
     }
 }
@@ -108,25 +117,29 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let before = buf.filled().len();
-        if this.has_had_its_turn() {
+        let previous_len = buf.filled().len();
+        if this.should_yield() {
             wake_after_io(cx);
             return Poll::Pending;
         }
         if this.has_unread_responses() {
             return Poll::Pending;
         }
-        if this.admission.is_paced() {
+
+        if this.admission.is_throttled() {
             ready!(this.admission.poll_read(cx));
-            ready!(this.poll_read_small(cx, buf))?;
+            ready!(this.poll_read_throttled(cx, buf))?;
         } else {
             ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
         }
-        let read = &buf.filled()[before..];
-        match &mut this.frames {
-            Some(frames) => Poll::Ready(frames.count_frames(read, &this.admission)),
+
+        let new_bytes = &buf.filled()[previous_len..];
+        match &mut this.frame_counter {
+            Some(frame_counter) => {
+                Poll::Ready(frame_counter.count_frames(new_bytes, &this.admission))
+            }
             None => {
-                this.admission.count_received(read.len());
+                this.admission.count_received(new_bytes.len());
                 Poll::Ready(Ok(()))
             }
         }
@@ -139,21 +152,23 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.io).poll_write(cx, buf);
-        if written.is_pending() {
-            let calls = self.frames.as_ref().map_or(0, |frames| frames.calls);
-            self.blocked_at.get_or_insert(calls);
-        } else if self.blocked_at.take().is_some() {
-            // The reader may have paused in this poll.
+        let write_poll = Pin::new(&mut self.io).poll_write(cx, buf);
+        if write_poll.is_pending() {
+            let call_count =
+                self.frame_counter.as_ref().map_or(0, |frame_counter| frame_counter.call_count);
+            self.calls_when_blocked.get_or_insert(call_count);
+        } else if self.calls_when_blocked.take().is_some() {
+            // Reading may have been paused while writes were blocked.
             cx.waker().wake_by_ref();
         }
-        let written = ready!(written)?;
-        match &mut self.frames {
-            Some(frames) => frames.count_written(written),
-            // All bytes belong to the only call.
-            None => self.admission.client().count_moved(Account::Responses, written),
+
+        let written_len = ready!(write_poll)?;
+        match &mut self.frame_counter {
+            Some(frame_counter) => frame_counter.count_written(written_len),
+            // HTTP/1 has one call at a time, so every written byte is progress for it.
+            None => self.admission.client().count_moved(Account::Responses, written_len),
         }
-        Poll::Ready(Ok(written))
+        Poll::Ready(Ok(written_len))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -168,147 +183,156 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
 /// Length of the client's preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 /// Length of a frame header (RFC 9113, 4.1).
-const HEADER_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Types of frames (RFC 9113, 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
-/// Flag of PING and SETTINGS.
+/// The flag that marks a PING or SETTINGS frame as an acknowledgment.
 const ACK: u8 = 1;
-/// Length of the automatic responses to PING and SETTINGS.
-const PONG_BYTES: usize = 17;
+/// Sizes of the acknowledgments that h2 sends for PING and SETTINGS frames.
+const PING_ACK_BYTES: usize = 17;
 const SETTINGS_ACK_BYTES: usize = 9;
-/// Fields that fit into the headers of a call, in which each counts at least 32 bytes.
-const HEADER_FIELDS: usize = 2 << 10;
-/// Memory of a frame in h2's queue, beside its data.
-const FRAME_BYTES: usize = 256;
+/// Number of fields that fit within a call's header limit, at a minimum of 32 bytes each.
+const FIELDS_PER_CALL_MAX: usize = 2 << 10;
+/// Memory that a frame uses in h2's queue in addition to its payload.
+const FRAME_OVERHEAD_BYTES: usize = 256;
 
-/// Parser for the frames of a client, which may arrive in pieces of any size.
-pub(super) struct Frames {
+/// Parses a client's HTTP/2 frame headers from chunks of any size, and accounts for each frame.
+pub(super) struct FrameCounter {
     /// Number of bytes before the next frame.
-    skip: usize,
-    header: [u8; HEADER_BYTES],
-    seen: usize,
-    /// Bytes of automatic responses that are not written yet.
-    automatic_bytes: usize,
+    skip_bytes: usize,
+    header: [u8; FRAME_HEADER_BYTES],
+    /// Number of bytes of `header` received so far.
+    header_len: usize,
+    /// Bytes of PING and SETTINGS acknowledgments that have not been written yet.
+    unsent_ack_bytes: usize,
     /// Number of frames that began in this poll.
-    in_this_poll: usize,
-    /// Length of the current frame if it has headers, which are unpacked once they have arrived.
-    headers_frame: usize,
-    /// Number of calls that have begun.
-    calls: u64,
+    frames_in_poll: usize,
+    /// Payload length of the current frame if it carries headers, which h2 decompresses once the
+    /// frame is complete.
+    header_fragment_len: usize,
+    /// Number of calls that the client has started.
+    call_count: u64,
     /// Length of the current block of compressed headers.
-    headers_block: usize,
-    pings: Option<PingPolicy>,
+    header_block_len: usize,
+    ping_policy: Option<PingPolicy>,
 }
 
-impl Frames {
-    pub(super) fn new(pings: Option<PingPolicy>) -> Frames {
-        Frames {
-            in_this_poll: 0,
-            calls: 0,
-            headers_frame: 0,
-            headers_block: 0,
-            skip: PREFACE_BYTES,
-            header: [0; HEADER_BYTES],
-            seen: 0,
-            automatic_bytes: 0,
-            pings,
+impl FrameCounter {
+    pub(super) fn new(ping_policy: Option<PingPolicy>) -> FrameCounter {
+        FrameCounter {
+            frames_in_poll: 0,
+            call_count: 0,
+            header_fragment_len: 0,
+            header_block_len: 0,
+            skip_bytes: PREFACE_BYTES,
+            header: [0; FRAME_HEADER_BYTES],
+            header_len: 0,
+            unsent_ack_bytes: 0,
+            ping_policy,
         }
     }
 
     /// Counts the frames in `bytes`.
     ///
     /// # Errors
-    /// Too many pings.
+    /// Fails if the client violates the ping policy.
     pub(super) fn count_frames(
         &mut self,
         mut bytes: &[u8],
         admission: &Admission,
     ) -> io::Result<()> {
         while !bytes.is_empty() {
-            if self.skip > 0 {
-                let skipped = self.skip.min(bytes.len());
-                self.skip -= skipped;
-                bytes = &bytes[skipped..];
-                if self.skip == 0 {
-                    let fields = std::mem::take(&mut self.headers_frame).min(HEADER_FIELDS);
-                    admission.count_calls(UNTRUSTED_HEADERS_FACTOR * fields);
+            if self.skip_bytes > 0 {
+                let skip_len = self.skip_bytes.min(bytes.len());
+                self.skip_bytes -= skip_len;
+                bytes = &bytes[skip_len..];
+                if self.skip_bytes == 0 {
+                    // In the worst case, every compressed byte expands to a header field.
+                    let field_count =
+                        std::mem::take(&mut self.header_fragment_len).min(FIELDS_PER_CALL_MAX);
+                    admission.count_call_memory(UNTRUSTED_HEADERS_FACTOR * field_count);
                 }
                 continue;
             }
-            let count = bytes.len().min(HEADER_BYTES - self.seen);
-            self.header[self.seen..self.seen + count].copy_from_slice(&bytes[..count]);
-            self.seen += count;
-            bytes = &bytes[count..];
-            if self.seen == HEADER_BYTES {
-                self.seen = 0;
-                self.frame(admission)?;
+
+            let copy_len = bytes.len().min(FRAME_HEADER_BYTES - self.header_len);
+            self.header[self.header_len..self.header_len + copy_len]
+                .copy_from_slice(&bytes[..copy_len]);
+            self.header_len += copy_len;
+            bytes = &bytes[copy_len..];
+            if self.header_len == FRAME_HEADER_BYTES {
+                self.header_len = 0;
+                self.process_frame_header(admission)?;
             }
         }
         Ok(())
     }
 
-    fn frame(&mut self, admission: &Admission) -> io::Result<()> {
-        let [high, middle, low, kind, flags, stream @ ..] = self.header;
-        let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
-        self.skip = length;
-        self.in_this_poll += 1;
-        match kind {
+    fn process_frame_header(&mut self, admission: &Admission) -> io::Result<()> {
+        let [high, middle, low, frame_type, flags, stream_id @ ..] = self.header;
+        let payload_len = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+        let stream_id = u32::from_be_bytes(stream_id) & (u32::MAX >> 1);
+        self.skip_bytes = payload_len;
+        self.frames_in_poll += 1;
+
+        match frame_type {
             HEADERS => {
-                self.calls += 1;
-                admission.count_calls(CALL_BYTES);
-                self.headers_block = 0;
-                self.add_headers(length, admission);
-                if let Some(pings) = &mut self.pings {
-                    pings.on_headers(stream);
+                self.call_count += 1;
+                admission.count_call_memory(CALL_BYTES);
+                self.header_block_len = 0;
+                self.count_header_fragment(payload_len, admission);
+                if let Some(ping_policy) = &mut self.ping_policy {
+                    ping_policy.on_headers(stream_id);
                 }
                 return Ok(());
             }
             CONTINUATION => {
-                self.add_headers(length, admission);
+                self.count_header_fragment(payload_len, admission);
                 return Ok(());
             }
-            DATA if length > 0 => {
-                admission.count_received(FRAME_BYTES + length);
+            DATA if payload_len > 0 => {
+                admission.count_received(FRAME_OVERHEAD_BYTES + payload_len);
                 return Ok(());
             }
             PING if flags & ACK == 0 => {
-                self.automatic_bytes += PONG_BYTES;
-                if let Some(pings) = &mut self.pings {
-                    pings.on_ping(Instant::now())?;
+                self.unsent_ack_bytes += PING_ACK_BYTES;
+                if let Some(ping_policy) = &mut self.ping_policy {
+                    ping_policy.on_ping(Instant::now())?;
                 }
             }
-            SETTINGS if flags & ACK == 0 => self.automatic_bytes += SETTINGS_ACK_BYTES,
+            SETTINGS if flags & ACK == 0 => self.unsent_ack_bytes += SETTINGS_ACK_BYTES,
             _ => {}
         }
         Ok(())
     }
 
-    fn add_headers(&mut self, length: usize, admission: &Admission) {
-        admission.count_received(length);
-        self.headers_frame = length;
-        let before = self.headers_block;
-        let max = Limit::HeaderBytes.size();
-        self.headers_block += length;
-        // h2 refuses the request without a sign to the server. Compressed headers are shorter than
-        // those that h2 measures, so some of its refusals are missed here.
-        if before <= max && self.headers_block > max {
+    fn count_header_fragment(&mut self, fragment_len: usize, admission: &Admission) {
+        admission.count_received(fragment_len);
+        self.header_fragment_len = fragment_len;
+
+        let previous_len = self.header_block_len;
+        let max_len = Limit::HeaderBytes.size();
+        self.header_block_len += fragment_len;
+        // h2 rejects oversized headers without notifying the server, so record the rejection
+        // here. This misses some cases, because h2 applies the limit after decompression.
+        if previous_len <= max_len && self.header_block_len > max_len {
             Limit::HeaderBytes.refuse(admission.remote());
         }
     }
 
-    /// Counts written bytes. Bytes beyond the automatic responses allow further pings.
+    /// Records written bytes. Anything beyond acknowledgments is a response, which permits the
+    /// client to ping again.
     fn count_written(&mut self, bytes: usize) {
-        let answers = self.automatic_bytes.min(bytes);
-        self.automatic_bytes -= answers;
-        if bytes > answers
-            && let Some(pings) = &mut self.pings
+        let ack_bytes = self.unsent_ack_bytes.min(bytes);
+        self.unsent_ack_bytes -= ack_bytes;
+        if bytes > ack_bytes
+            && let Some(ping_policy) = &mut self.ping_policy
         {
-            pings.on_response();
+            ping_policy.on_response();
         }
     }
 }

@@ -1,9 +1,9 @@
 //! HTTP/1 connections that may idle between requests.
 //!
-//! hyper has one deadline for the idle time before a request and for the request's head. etcd
-//! limits only the head. Clients keep idle connections in a pool, and a POST on a closed connection
-//! fails. So if the deadline passes before any byte of a head has arrived, a new hyper connection
-//! continues on the same socket.
+//! hyper applies a single timeout to the idle time before a request and to the request head,
+//! whereas etcd only limits the head. Clients keep idle connections in a pool, and a POST on a
+//! closed connection fails. So if the timeout expires while the connection is idle, a new hyper
+//! connection takes over the same socket.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -20,15 +20,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::rewind::Rewind;
 
-/// Serves `service` on `io` as long as `run` runs its connections without an error. A request head
-/// may take up to `head_timeout`. The idle time between requests is unlimited if `idles`, and
-/// otherwise counts as part of the head. `run` must leave the socket open.
+/// Serves HTTP/1 requests from `io` with `service`.
+///
+/// `drive_connection` polls each hyper connection to completion, and must leave the socket open.
+/// A request head must arrive within `head_timeout`. Idle time between requests counts toward that
+/// timeout unless `allows_idle` is set.
+///
+/// Returns the result of the last hyper connection, the socket, and any bytes that were read but
+/// not processed.
 pub async fn serve_http1<IO, S>(
     io: IO,
     mut service: S,
     head_timeout: Duration,
-    idles: bool,
-    mut run: impl AsyncFnMut(Pin<&mut Http1<IO, S>>) -> hyper::Result<()>,
+    allows_idle: bool,
+    mut drive_connection: impl AsyncFnMut(Pin<&mut Http1<IO, S>>) -> hyper::Result<()>,
 ) -> (hyper::Result<()>, IO, Bytes)
 where
     IO: AsyncRead + AsyncWrite + Unpin,
@@ -39,40 +44,44 @@ where
     <S::ResBody as Body>::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let mut builder = Builder::new();
-    // A head that begins during an idle time may span two deadlines, so each is half as long.
-    let deadline = if idles { head_timeout / 2 } else { head_timeout };
+    // A head that starts on an idle connection may span two timeouts, so halve each of them.
+    let read_timeout = if allows_idle { head_timeout / 2 } else { head_timeout };
     builder
         .timer(TokioTimer::new())
-        .header_read_timeout(deadline)
+        .header_read_timeout(read_timeout)
         .max_buf_size(Limit::HeaderBytes.size())
         .max_headers(HEADER_FIELDS_MAX)
-        // As etcd writes them. Scripts search responses for `X-Etcd-Index`.
+        // Match upstream's capitalization, because scripts search responses for `X-Etcd-Index`.
         .title_case_headers(true);
+
     let mut io = TokioIo::new(Rewind::new(io));
-    // Bytes of the request head that had arrived at the last deadline.
-    let mut begun = Bytes::new();
+    // The part of a request head that had arrived when the timeout last expired.
+    let mut partial_head = Bytes::new();
     loop {
         let mut connection = builder.serve_connection(io, service);
-        let outcome = run(Pin::new(&mut connection)).await;
+        let result = drive_connection(Pin::new(&mut connection)).await;
         let parts: Parts<_, _> = connection.into_parts();
         io = parts.io;
-        let is_late = outcome.as_ref().is_err_and(hyper::Error::is_timeout);
-        let same_head = !begun.is_empty() && parts.read_buf.starts_with(&begun);
-        if !is_late || !idles || same_head {
-            if is_late && same_head {
+
+        let is_timeout = result.as_ref().is_err_and(hyper::Error::is_timeout);
+        let is_same_head = !partial_head.is_empty() && parts.read_buf.starts_with(&partial_head);
+        if !is_timeout || !allows_idle || is_same_head {
+            if is_timeout && is_same_head {
                 Limit::HeaderSeconds.refuse("");
-            } else if outcome.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
+            } else if result.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
                 Limit::HeaderBytes.refuse("");
             }
-            let (io, unread) = io.into_inner().into_parts();
-            debug_assert!(unread.is_empty(), "hyper reads all that there is of a head");
-            return (outcome, io, parts.read_buf);
+            let (io, unread_bytes) = io.into_inner().into_parts();
+            debug_assert!(unread_bytes.is_empty(), "hyper consumes the entire rewound head");
+            return (result, io, parts.read_buf);
         }
-        begun = parts.read_buf;
-        io.inner_mut().rewind(&begun);
+
+        partial_head = parts.read_buf;
+        io.inner_mut().rewind(&partial_head);
         service = parts.service;
     }
 }
 
-/// A hyper connection as [`serve_http1`] runs it.
+/// The type of hyper connection that [`serve_http1`] creates.
+// RENAME Http1=Http1Connection
 pub type Http1<IO, S> = Connection<TokioIo<Rewind<IO>>, S>;

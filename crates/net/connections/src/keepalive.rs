@@ -1,9 +1,10 @@
-//! Settings of HTTP/2 pings.
+//! HTTP/2 keepalive settings.
 
 use std::time::Duration;
 
 /// HTTP/2 keepalive (`--grpc-keepalive-interval`, `-timeout`, `-min-time`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Keepalive=KeepaliveConfig
 pub struct Keepalive {
     /// Idle time after which the server pings a connection. `None` disables pings.
     pub interval: Option<Duration>,
@@ -14,10 +15,12 @@ pub struct Keepalive {
 }
 
 impl Default for Keepalive {
-    /// Defaults of etcd: 2 h, 20 s and 5 s.
+    /// Returns upstream's defaults.
     fn default() -> Keepalive {
-        let interval = Some(Duration::from_secs(2 * 60 * 60));
-        let min_time = Duration::from_secs(5);
-        Keepalive { interval, timeout: Duration::from_secs(20), min_time }
+        Keepalive {
+            interval: Some(Duration::from_secs(2 * 60 * 60)),
+            timeout: Duration::from_secs(20),
+            min_time: Duration::from_secs(5),
+        }
     }
 }

@@ -1,15 +1,16 @@
-//! Sockets and connections of a server, up to the bytes of HTTP requests.
+//! Server-side connection handling, from the listening socket to the bytes of HTTP requests.
 //!
-//! The crate limits clients that are not trusted yet, and knows no service. A connection passes
-//! these parts in order:
+//! The crate limits the resources that clients can use, especially before they are trusted. It
+//! must not know about the services that handle the requests. A connection passes through these
+//! stages, which are also a good reading order:
 //!
-//! 1. [`Listener`] binds a socket, and an [`AcceptLoop`] accepts from it.
+//! 1. [`Listener`] binds a socket, and an [`AcceptLoop`] accepts connections from it.
 //! 2. [`AdmissionControl`] limits the number of connections, and the memory for their requests.
-//! 3. [`Rewind`] detects the [`Protocol`], and `mainstay-tls` does the handshake.
+//! 3. [`Rewind`] detects the [`Protocol`], and `mainstay-tls` performs the handshake.
 //! 4. [`FloodGuard`] counts bytes, frames and pings.
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
-//!    sends the output of one poll in one write.
-//! 6. [`Messages`] reads the messages of a call, each within the memory budget.
+//!    batches the output of each poll into a single write.
+//! 6. [`Messages`] reads the gRPC messages of a call within the memory budget.
 
 mod accept;
 mod admission;
@@ -55,22 +56,25 @@ pub use rewind::{Protocol, Rewind};
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use socket::Socket;
 
-/// A task of a server for an existing thread. The thread calls the function, and runs the future
-/// in its `LocalSet` until it ends.
+/// A task to run on an existing server thread. The thread calls the closure, and drives the
+/// resulting future to completion on its `LocalSet`.
 pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// Runs the bytes of an HTTP/2 client through the filters, for the fuzzer. Returns the bytes that
-/// h2 would read.
+/// Fuzzer entry point: runs an HTTP/2 client's bytes through the filters in chunks of `chunk_len`.
+/// Returns the bytes that h2 would read.
 #[doc(hidden)]
-pub fn filter_http2(bytes: &[u8], piece: usize) -> Vec<u8> {
+pub fn filter_http2(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
     let admission = Admission::default();
-    let mut frames = flood_guard::Frames::new(None);
-    let mut headers = Some(authority::Headers::new());
-    let mut seen = Vec::with_capacity(bytes.len());
-    for piece in bytes.chunks(piece) {
-        frames.count_frames(piece, &admission).expect("only pings are refused, by their policy");
-        headers = headers
-            .and_then(|mut headers| headers.filter(piece, &mut seen).is_ok().then_some(headers));
+    let mut frame_counter = flood_guard::FrameCounter::new(None);
+    let mut rewriter = authority::HeaderRewriter::new();
+    let mut has_rewrite_failed = false;
+    let mut output = Vec::with_capacity(bytes.len());
+
+    for chunk in bytes.chunks(chunk_len) {
+        frame_counter.count_frames(chunk, &admission).expect("cannot fail without a ping policy");
+        if !has_rewrite_failed {
+            has_rewrite_failed = rewriter.filter(chunk, &mut output).is_err();
+        }
     }
-    seen
+    output
 }

@@ -16,23 +16,23 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::socket::DetachedSocket;
 
-/// Service behind a listener.
+/// The kind of traffic that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
     /// gRPC and HTTP for clients.
     Client,
     /// gRPC only, because HTTP has its own listeners.
     ClientGrpc,
-    /// HTTP for clients only.
+    /// HTTP only, for clients.
     ClientHttp,
     /// Metrics and health (`--listen-metrics-urls`).
     Metrics,
-    /// Requests of other members.
+    /// Requests from other members.
     Peer,
 }
 
 impl ListenerKind {
-    /// Returns whether clients send requests here. Most of them need a leader.
+    /// Returns whether the listener serves client requests, most of which need a leader.
     pub(crate) fn serves_clients(self) -> bool {
         match self {
             ListenerKind::Client | ListenerKind::ClientGrpc | ListenerKind::ClientHttp => true,
@@ -42,10 +42,12 @@ impl ListenerKind {
 }
 
 /// A bound listener. One socket may serve both plain and encrypted connections.
+// RENAME Listener=ServerListener
 pub struct Listener {
-    /// Service behind the listener.
+    /// The kind of traffic that this listener serves.
     pub kind: ListenerKind,
     /// Whether connections without TLS are accepted.
+    // RENAME plain=allows_plaintext
     pub plain: bool,
     /// TLS configuration, if encrypted connections are accepted.
     pub tls: Option<Arc<ServerTls>>,
@@ -61,118 +63,131 @@ enum BoundSocket {
 }
 
 impl Listener {
-    /// Binds a socket. With `reuse_port`, other processes may listen on the port, if they set the
-    /// option too. The file of a unix socket is replaced if no process listens on it, because an
-    /// earlier run left it behind.
+    /// Binds a socket. With `reuse_port`, other processes that also set the option can share the
+    /// port. A stale unix socket file, on which no process is listening, is replaced.
     ///
     /// # Errors
-    /// The error of the operating system, with the address in the text.
+    /// Returns the OS error, with the address added to its message.
     pub fn bind(kind: ListenerKind, addr: Address, reuse_port: bool) -> io::Result<Listener> {
-        // Operators search logs for these texts of Go.
-        let named = |error: io::Error, what: &str| {
-            let why = match error.kind() {
+        // Use Go's error messages, because operators search their logs for them.
+        let add_context = |error: io::Error, address: &str| {
+            let reason = match error.kind() {
                 io::ErrorKind::AddrInUse => "bind: address already in use".to_owned(),
                 io::ErrorKind::PermissionDenied => "bind: permission denied".to_owned(),
                 _ => error.to_string(),
             };
-            io::Error::new(error.kind(), format!("listen {what}: {why}"))
+            io::Error::new(error.kind(), format!("listen {address}: {reason}"))
         };
+
         let (socket, addr) = match addr {
             Address::Tcp(host) => {
-                let listener = bind_tcp(&host, reuse_port);
-                let listener = listener.map_err(|e| named(e, &format!("tcp {host}")))?;
+                let listener = bind_tcp(&host, reuse_port)
+                    .map_err(|error| add_context(error, &format!("tcp {host}")))?;
                 listener.set_nonblocking(true)?;
                 let addr = Address::Tcp(listener.local_addr()?.to_string());
                 (BoundSocket::Tcp(listener), addr)
             }
             Address::Unix(path) => {
-                let named = |error| named(error, &format!("unix {path}"));
+                let add_path_context = |error| add_context(error, &format!("unix {path}"));
                 // A connection succeeds if another member is running. Replacing its socket would
                 // cut off its clients.
                 if UnixStream::connect(&path).is_ok() {
-                    return Err(named(io::ErrorKind::AddrInUse.into()));
+                    return Err(add_path_context(io::ErrorKind::AddrInUse.into()));
                 }
                 match std::fs::remove_file(&path) {
                     Ok(()) => {}
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error) => return Err(named(error)),
+                    Err(error) => return Err(add_path_context(error)),
                 }
-                let listener = UnixListener::bind(&path).map_err(named)?;
-                set_accept_queue(&listener)?;
+
+                let listener = UnixListener::bind(&path).map_err(add_path_context)?;
+                listen_with_max_backlog(&listener)?;
                 listener.set_nonblocking(true)?;
                 (BoundSocket::Unix(listener), Address::Unix(path))
             }
         };
+
         Ok(Listener { kind, plain: false, tls: None, addr, socket: Mutex::new(Some(socket)) })
     }
 
     /// Returns the URLs of the listener.
     pub fn urls(&self) -> Vec<String> {
-        let url = |tls| Origin { addr: self.addr.clone(), tls }.to_string();
-        let plain = self.plain.then(|| url(false));
-        plain.into_iter().chain(self.tls.is_some().then(|| url(true))).collect()
+        let format_url = |tls| Origin { addr: self.addr.clone(), tls }.to_string();
+
+        let mut urls = Vec::new();
+        if self.plain {
+            urls.push(format_url(false));
+        }
+        if self.tls.is_some() {
+            urls.push(format_url(true));
+        }
+        urls
     }
 
-    /// Takes the socket, for the accept thread. The thread is the only owner. When it ends, new
-    /// clients are refused, and do not wait in the queue of a stopping member.
+    /// Transfers ownership of the socket to an accept thread. The socket closes when the thread
+    /// exits, so new clients are refused instead of queuing up at a member that is stopping.
     ///
     /// # Errors
-    /// The socket was already taken.
+    /// Fails if the socket was already taken.
+    // RENAME acceptor=take_acceptor
     pub fn acceptor(&self) -> io::Result<Acceptor> {
         let socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner).take();
         socket.map(Acceptor).ok_or_else(|| io::Error::other("the listener is in use"))
     }
 }
 
-/// Binds like Go. If a name has several addresses, the first IPv4 address is used, so `localhost`
-/// is 127.0.0.1 even if ::1 comes first. `0.0.0.0`, `[::]` and `:PORT` all mean every address of
-/// both families.
+/// Binds a TCP listener to `host:port`, following Go's rules.
+///
+/// If a name has several addresses, the first IPv4 address is used, so `localhost` is 127.0.0.1
+/// even if ::1 comes first. `0.0.0.0`, `[::]` and `:PORT` each bind all IPv4 and IPv6 addresses.
 ///
 /// # Errors
-/// The host is unknown, or the operating system refuses the address.
+/// Fails if the host cannot be resolved or the address cannot be bound.
 pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
     let (host, port) = host_and_port(host)?;
-    let found = resolve_blocking(host, port)?;
-    let Some(address) = found.iter().find(|address| address.is_ipv4()).or(found.first()) else {
+    let addresses = resolve_blocking(host, port)?;
+    let Some(address) = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first())
+    else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
     };
+
     if !address.ip().is_unspecified() {
         return listen(*address, reuse_port);
     }
     match listen((Ipv6Addr::UNSPECIFIED, port).into(), reuse_port) {
-        // A machine without IPv6.
-        Err(e) if e.kind() != io::ErrorKind::AddrInUse => {
+        // Fall back to IPv4 on machines without IPv6.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             listen((Ipv4Addr::UNSPECIFIED, port).into(), reuse_port)
         }
-        bound => bound,
+        result => result,
     }
 }
 
 fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // Connections of an earlier run must not keep the port.
+
+    // Lingering connections from a previous run must not block the port.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     if reuse_port {
         sockopt::set_socket_reuseport(&socket, true)?;
     }
     if address.is_ipv6() {
-        // The default is `net.ipv6.bindv6only`, with which 0.0.0.0 would serve no IPv4 client.
+        // Override `net.ipv6.bindv6only`, which could lock IPv4 clients out of 0.0.0.0.
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
+
     net::bind(&socket, &address)?;
-    set_accept_queue(&socket)?;
+    listen_with_max_backlog(&socket)?;
     Ok(socket.into())
 }
 
-/// Makes a bound socket listen with the longest possible accept queue, or changes the queue of a
-/// listening socket. The kernel limits it to `net.core.somaxconn`, as for Go's listeners. With a
-/// short queue, the kernel drops the first packet when many clients connect at once. Each of those
-/// clients waits a second before it tries again.
+/// Starts listening with the longest possible accept queue, as Go does, or enlarges the queue of a
+/// socket that is already listening.
 ///
-/// # Errors
-/// The error of the operating system.
-fn set_accept_queue(socket: impl AsFd) -> io::Result<()> {
+/// With a short queue, the kernel drops SYN packets when many clients connect concurrently, and
+/// each affected client waits a second before it retries.
+fn listen_with_max_backlog(socket: impl AsFd) -> io::Result<()> {
     // The kernel uses the smaller of this value and `net.core.somaxconn`.
     Ok(net::listen(socket, i32::MAX)?)
 }
@@ -190,7 +205,7 @@ impl Acceptor {
     /// Registers the socket with the runtime of the current thread.
     ///
     /// # Errors
-    /// The runtime could not register it.
+    /// Fails if the runtime's I/O driver rejects the socket.
     pub(crate) fn register(self) -> io::Result<TokioListener> {
         Ok(match self.0 {
             BoundSocket::Tcp(listener) => {
@@ -204,15 +219,15 @@ impl Acceptor {
 }
 
 impl TokioListener {
-    /// Accepts a connection. Returns it with its remote address for the log.
+    /// Accepts a connection, and returns it with its remote address (empty for unix sockets).
     ///
     /// # Errors
-    /// The error of the operating system.
+    /// Returns the OS error, for example if the process has run out of file descriptors.
     pub(crate) async fn accept(&self) -> io::Result<(DetachedSocket, String)> {
         match self {
             TokioListener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                // A socket for IPv4 and IPv6 reports IPv4 addresses in IPv6 notation.
+                // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
                 let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
                 Ok((DetachedSocket::Tcp(stream.into_std()?), remote.to_string()))
             }

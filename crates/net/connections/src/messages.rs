@@ -1,7 +1,7 @@
-//! Reads messages from a body within the memory budget.
+//! Reads gRPC messages from an HTTP body within the memory budget.
 //!
-//! A large message reserves its announced length before it is read. Meanwhile flow control keeps
-//! its data with the client, and the other calls of the connection go on.
+//! Memory for a large message is reserved before the message is read. While it waits, flow control
+//! holds its data back at the client, and the connection's other calls continue.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,103 +17,125 @@ use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
 use crate::admission::{Admission, stream_window};
 
-/// Memory of a message as a multiple of its length. A request is copied into its log entry.
+/// Number of copies of a message to reserve memory for. A request is copied into its log entry.
 const MESSAGE_COPIES: usize = 2;
 
-/// Counts and returns the refusal of a call that cannot wait for memory.
+/// Records the rejection of a call that cannot wait for memory, and returns its status.
+// RENAME too_many_calls=reject_excess_call
 pub fn too_many_calls(client: &Client) -> Status {
     Limit::Memory.refuse(client.name());
-    let text = "mainstay: too many calls and watchers are open for the memory limit (--limits=memory-bytes)";
-    Status::new(Code::ResourceExhausted, text)
+    Status::new(
+        Code::ResourceExhausted,
+        "mainstay: too many calls and watchers are open for the memory limit (--limits=memory-bytes)",
+    )
 }
 
-/// Returns the status of a call that can never get its memory.
+/// Returns the status for a call that needs more memory than its account can grant.
+// RENAME too_large=too_large_status
 pub fn too_large(error: TooLarge) -> Status {
     Status::new(Code::ResourceExhausted, error.to_string())
 }
 
-/// The memory for the next message of one call. The default belongs to no connection, and never
-/// waits.
+/// Reserves memory for the next message of a call. The default value belongs to no connection,
+/// and never waits.
 #[derive(Default)]
 pub struct MessageReservation {
     admission: Option<Rc<Admission>>,
-    /// The account, if the messages are no requests.
+    /// Overrides the account to charge, for messages that are not requests.
     account: Option<Account>,
-    /// The length that has room.
-    length: usize,
-    held: Option<Reservation>,
-    /// The place in the queue, and the memory for the data that arrives meanwhile.
-    wait: Option<(Wait, Option<Reservation>)>,
+    /// The message length that memory was reserved for, or 0 if there is no reservation.
+    reserved_len: usize,
+    reservation: Option<Reservation>,
+    queued_message: Option<QueuedMessage>,
+}
+
+/// A message that is waiting for its memory.
+struct QueuedMessage {
+    pending_reservation: Wait,
+    /// Covers the data that flow control lets through in the meantime.
+    _window_memory: Option<Reservation>,
 }
 
 impl MessageReservation {
-    /// Makes an empty reservation for the requests of a call. The connection's task must run
+    /// Creates an empty reservation for the requests of a call. The connection's task must run
     /// [`Admission::run`].
     pub fn new(admission: &Rc<Admission>) -> MessageReservation {
-        let admission = Some(Rc::clone(admission));
-        MessageReservation { admission, account: None, length: 0, held: None, wait: None }
+        MessageReservation {
+            admission: Some(Rc::clone(admission)),
+            account: None,
+            reserved_len: 0,
+            reservation: None,
+            queued_message: None,
+        }
     }
 
-    /// Makes an empty reservation for the responses that a proxy receives.
+    /// Creates an empty reservation for the responses that a proxy receives.
     pub fn for_responses(admission: &Rc<Admission>) -> MessageReservation {
         let mut reservation = MessageReservation::new(admission);
         reservation.account = Some(Account::Responses);
         reservation
     }
 
-    fn account(&self, admission: &Admission, bytes: usize) -> Account {
+    fn select_account(&self, admission: &Admission, bytes: usize) -> Account {
         // Without authentication, a first request may be as large as any other.
         let is_large = || bytes > admission.client().budget().largest(Account::Untrusted);
-        let is_trusted = admission.is_trusted() || !admission.is_counted() && is_large();
+        let is_trusted = admission.is_trusted() || (!admission.charges_all_data() && is_large());
         self.account.unwrap_or(if is_trusted { Account::Requests } else { Account::Untrusted })
     }
 
-    /// Ready when a message of up to `length` bytes may be read. The first large length counts.
+    /// Returns `Ready` once a message of up to `length` bytes may be read. Small messages need
+    /// no reservation, and an existing reservation is not enlarged.
     ///
     /// # Errors
-    /// The message can never fit, or too many others wait.
+    /// Returns `ResourceExhausted` if the message can never fit, or if too many are waiting.
     pub fn poll_reserve(
         &mut self,
         length: usize,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Status>> {
-        let is_needed = self.length == 0 && length > SMALL_MESSAGE_BYTES_MAX;
-        let Some(admission) = self.admission.clone().filter(|_| is_needed) else {
+        let needs_reservation = self.reserved_len == 0 && length > SMALL_MESSAGE_BYTES_MAX;
+        let Some(admission) = self.admission.clone().filter(|_| needs_reservation) else {
             return Poll::Ready(Ok(()));
         };
+
         admission.begin_large_message();
         let client = admission.client();
         let mut bytes = length.saturating_mul(MESSAGE_COPIES);
-        let account = self.account(&admission, bytes);
-        if admission.is_counted() {
-            // The client has to learn that its token is outdated. All that it sends counts anyway.
+        let account = self.select_account(&admission, bytes);
+        if admission.charges_all_data() {
+            // Do not reject the message for its size, because the client may need to learn that
+            // its token has expired. Everything that it sends is charged anyway.
             bytes = bytes.min(client.budget().largest(account));
         }
-        let granted = match self.wait.is_none().then(|| client.try_reserve(account, bytes)) {
-            Some(Some(granted)) => granted,
-            _ => {
-                if self.wait.is_none() {
-                    // Frames keep the buffers in which they have arrived.
-                    let window = 2 * length.min(stream_window(client.budget()) as usize);
-                    let room = (!admission.is_counted())
-                        .then(|| client.try_reserve(Account::Calls, window));
-                    if matches!(room, Some(None)) || !admission.has_window_to_wait() {
-                        return Poll::Ready(Err(too_many_calls(client)));
-                    }
-                    admission.waiting_messages.update(|count| count + 1);
-                    self.wait = Some((client.reserve(account, bytes), room.flatten()));
-                }
-                let (wait, _) = self.wait.as_mut().expect("it was just set");
-                let granted = ready!(Pin::new(wait).poll(cx));
+
+        let mut immediate_grant = None;
+        if self.queued_message.is_none() {
+            immediate_grant = client.try_reserve(account, bytes);
+            if immediate_grant.is_none() {
+                let window_memory = reserve_stream_window(&admission, length)?;
+                admission.waiting_messages.update(|count| count + 1);
+                self.queued_message = Some(QueuedMessage {
+                    pending_reservation: client.reserve(account, bytes),
+                    _window_memory: window_memory,
+                });
+            }
+        }
+
+        let reservation = match immediate_grant {
+            Some(reservation) => reservation,
+            None => {
+                let queued_message = self.queued_message.as_mut().expect("queued above");
+                let result = ready!(Pin::new(&mut queued_message.pending_reservation).poll(cx));
                 self.release();
-                granted.map_err(too_large)?
+                result.map_err(too_large)?
             }
         };
-        self.length = length;
-        if admission.is_counted() && account == Account::Untrusted {
-            admission.keep(granted);
+
+        self.reserved_len = length;
+        if admission.charges_all_data() && account == Account::Untrusted {
+            admission.hold_until_idle(reservation);
         } else {
-            self.held.insert(granted).set_awaited(true);
+            self.reservation.insert(reservation).set_awaited(true);
         }
         Poll::Ready(Ok(()))
     }
@@ -121,42 +143,51 @@ impl MessageReservation {
     /// Waits until a message of up to `length` bytes may be read.
     ///
     /// # Errors
-    /// As [`MessageReservation::poll_reserve`].
+    /// Fails under the same conditions as [`MessageReservation::poll_reserve`].
     pub async fn reserve(&mut self, length: usize) -> Result<(), Status> {
         poll_fn(|cx| self.poll_reserve(length, cx)).await
     }
 
-    /// Counts bytes of the message that have arrived.
+    /// Records that part of the message has arrived, which counts as progress by the client.
     pub fn count_received(&self, bytes: usize) {
-        self.held.iter().for_each(|held| held.count_moved(bytes));
+        if let Some(reservation) = &self.reservation {
+            reservation.count_moved(bytes);
+        }
     }
 
-    /// Returns the complete message, which keeps its memory reserved until it is dropped.
+    /// Attaches the reservation to the complete `message`, which holds it until it is dropped.
     pub fn finish(&mut self, message: Bytes) -> Bytes {
-        let held = self.held.take();
+        let reservation = self.reservation.take();
         let bytes = message.len() * MESSAGE_COPIES;
         self.release();
+
         let Some(admission) = &self.admission else { return message };
-        admission.complete_request();
+        admission.trust_if_auth_disabled();
         if message.len() <= SMALL_MESSAGE_BYTES_MAX {
             return message;
         }
-        if admission.is_counted() {
+        if admission.charges_all_data() {
             // A few compressed bytes can become megabytes.
             admission.count_received(message.len());
             return message;
         }
-        let mut held =
-            held.unwrap_or_else(|| admission.client().count(self.account(admission, bytes), 0));
-        held.set_awaited(false);
-        held.resize(bytes);
-        held.attach(message)
+
+        let mut reservation = reservation
+            .unwrap_or_else(|| admission.client().count(self.select_account(admission, bytes), 0));
+        reservation.set_awaited(false);
+        reservation.resize(bytes);
+        reservation.attach(message)
     }
 
-    /// Returns the memory.
+    /// Releases the reserved memory, or stops waiting for it.
     pub fn release(&mut self) {
-        (self.length, self.held) = (0, None);
-        if let (Some(_), Some(admission)) = (self.wait.take(), &self.admission) {
+        self.reserved_len = 0;
+        self.reservation = None;
+
+        let queued_message = self.queued_message.take();
+        if queued_message.is_some()
+            && let Some(admission) = &self.admission
+        {
             admission.waiting_messages.update(|count| count - 1);
         }
     }
@@ -168,45 +199,74 @@ impl Drop for MessageReservation {
     }
 }
 
+/// Reserves memory for the data that can arrive while a message is waiting for its reservation.
+/// Returns `None` if the connection is already charged for all received data.
+///
+/// # Errors
+/// Returns `ResourceExhausted` if the message cannot wait, for lack of memory or connection window.
+fn reserve_stream_window(
+    admission: &Admission,
+    message_len: usize,
+) -> Result<Option<Reservation>, Status> {
+    let client = admission.client();
+    // Doubled, because each frame keeps alive the whole buffer that it arrived in.
+    let window_bytes = 2 * message_len.min(stream_window(client.budget()) as usize);
+
+    let mut window_memory = None;
+    if !admission.charges_all_data() {
+        window_memory = client.try_reserve(Account::Calls, window_bytes);
+        if window_memory.is_none() {
+            return Err(too_many_calls(client));
+        }
+    }
+
+    if !admission.can_queue_message() {
+        return Err(too_many_calls(client));
+    }
+    Ok(window_memory)
+}
+
 /// Splits a body into gRPC messages. A message within one DATA frame is a slice of that frame.
+// RENAME Messages=GrpcMessageReader
 pub struct Messages<B: http_body::Body> {
     body: B,
     encoding: Encoding,
     max_bytes: usize,
-    /// Returns the status of a call whose body has failed.
+    /// Converts an error from the body into the status of the call.
     on_error: fn(&B::Error) -> Status,
-    /// The start of a message that spans several frames, and the unread rest of the last frame.
-    joined: BytesMut,
-    piece: Bytes,
-    /// A complete message with its prefix, which waits for memory to be decompressed.
-    framed: Option<Bytes>,
+    /// The start of a message that spans several frames.
+    partial_message: BytesMut,
+    /// The unread part of the most recent DATA frame.
+    chunk: Bytes,
+    /// A complete message, including its prefix, that needs memory before it is decompressed.
+    compressed_message: Option<Bytes>,
     reservation: MessageReservation,
     trailers: Option<HeaderMap>,
 }
 
 impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
-    /// Reads messages of up to `max_bytes`, before and after decompression.
+    /// Creates a reader that limits messages to `max_bytes`, before and after decompression.
     pub fn new(
         body: B,
         (encoding, max_bytes): (Encoding, usize),
         reservation: MessageReservation,
         on_error: fn(&B::Error) -> Status,
     ) -> Messages<B> {
-        let (joined, piece, framed, trailers) = Default::default();
         Messages {
             body,
             encoding,
             max_bytes,
             on_error,
-            joined,
-            piece,
-            framed,
+            partial_message: BytesMut::new(),
+            chunk: Bytes::new(),
+            compressed_message: None,
             reservation,
-            trailers,
+            trailers: None,
         }
     }
 
-    /// Returns the trailers, after the last message was read.
+    /// Takes the trailers, which are available once the last message has been read.
+    // RENAME trailers=take_trailers
     pub fn trailers(&mut self) -> Option<HeaderMap> {
         self.trailers.take()
     }
@@ -214,70 +274,88 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
     /// Returns the next message, or `None` after the last one. Cancel safe.
     ///
     /// # Errors
-    /// The body fails, or the message is malformed or gets no memory.
+    /// Fails if the body cannot be read, the message is malformed or too large, or no memory can
+    /// be reserved for it.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Polls [`Messages::next`].
+    /// The poll-based version of [`Messages::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        if self.framed.is_none() {
-            let Some(framed) = ready!(self.poll_framed(cx))? else { return Poll::Ready(Ok(None)) };
-            let max_bytes = match framed[0] == 1 && self.reservation.length == 0 {
-                true => self.max_bytes.min(SMALL_MESSAGE_BYTES_MAX),
-                false => self.max_bytes,
+        if self.compressed_message.is_none() {
+            let Some(framed_message) = ready!(self.poll_framed(cx))? else {
+                return Poll::Ready(Ok(None));
             };
-            match message(framed.clone(), max_bytes) {
-                Err(_) if max_bytes < self.max_bytes => self.framed = Some(framed),
-                message => return Poll::Ready(Ok(Some(self.reservation.finish(message?)))),
+
+            // Without a reservation, a message may only decompress to a small size. If that
+            // fails, reserve memory and try again below.
+            let is_compressed = framed_message[0] == 1;
+            let max_bytes = if is_compressed && self.reservation.reserved_len == 0 {
+                self.max_bytes.min(SMALL_MESSAGE_BYTES_MAX)
+            } else {
+                self.max_bytes
+            };
+            match message(framed_message.clone(), max_bytes) {
+                Err(_) if max_bytes < self.max_bytes => {
+                    self.compressed_message = Some(framed_message)
+                }
+                result => return Poll::Ready(Ok(Some(self.reservation.finish(result?)))),
             }
         }
+
         ready!(self.reservation.poll_reserve(self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX), cx))?;
-        let message = message(self.framed.take().expect("it was kept"), self.max_bytes)?;
-        Poll::Ready(Ok(Some(self.reservation.finish(message))))
+        let framed_message = self.compressed_message.take().expect("stored above");
+        let payload = message(framed_message, self.max_bytes)?;
+        Poll::Ready(Ok(Some(self.reservation.finish(payload))))
     }
 
     /// Returns the next message with its prefix.
     fn poll_framed(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
-            let unread = if self.joined.is_empty() { &self.piece[..] } else { &self.joined[..] };
-            let is_complete = first_message(unread, self.encoding, self.max_bytes)?.is_some();
-            let [flag, length @ ..] =
-                unread.first_chunk::<PREFIX_BYTES>().copied().unwrap_or_default();
-            let length = u32::from_be_bytes(length) as usize;
-            // The real length of a compressed message is unknown.
-            let may_grow = flag == 1 && length > SMALL_MESSAGE_BYTES_MAX;
-            ready!(self.reservation.poll_reserve(
-                if may_grow {
-                    self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX).max(length)
-                } else {
-                    length
-                },
-                cx
-            ))?;
-            let missing = PREFIX_BYTES + length - self.joined.len();
-            if is_complete && self.joined.is_empty() {
-                return Poll::Ready(Ok(Some(self.piece.split_to(missing))));
+            let unread_bytes = if self.partial_message.is_empty() {
+                &self.chunk[..]
+            } else {
+                &self.partial_message[..]
+            };
+            let is_complete = first_message(unread_bytes, self.encoding, self.max_bytes)?.is_some();
+            // An incomplete prefix is treated as a length of 0, so that the prefix is read first.
+            let [compressed_flag, length_bytes @ ..] =
+                unread_bytes.first_chunk::<PREFIX_BYTES>().copied().unwrap_or_default();
+            let length = u32::from_be_bytes(length_bytes) as usize;
+
+            // The size of a compressed message is unknown until it has been decompressed.
+            let reserve_len = if compressed_flag == 1 && length > SMALL_MESSAGE_BYTES_MAX {
+                self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX).max(length)
+            } else {
+                length
+            };
+            ready!(self.reservation.poll_reserve(reserve_len, cx))?;
+
+            let missing_len = PREFIX_BYTES + length - self.partial_message.len();
+            if is_complete && self.partial_message.is_empty() {
+                return Poll::Ready(Ok(Some(self.chunk.split_to(missing_len))));
             } else if is_complete {
-                return Poll::Ready(Ok(Some(std::mem::take(&mut self.joined).freeze())));
-            } else if !self.piece.is_empty() {
-                self.joined.reserve(missing);
-                self.joined.extend_from_slice(&self.piece.split_to(missing.min(self.piece.len())));
+                return Poll::Ready(Ok(Some(std::mem::take(&mut self.partial_message).freeze())));
+            } else if !self.chunk.is_empty() {
+                self.partial_message.reserve(missing_len);
+                let copy_len = missing_len.min(self.chunk.len());
+                self.partial_message.extend_from_slice(&self.chunk.split_to(copy_len));
                 continue;
             }
-            // An empty slice would keep the buffer of its frame.
-            self.piece = Bytes::new();
+
+            // Even an empty slice would keep the frame's buffer alive.
+            self.chunk = Bytes::new();
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.piece = data,
+                    Ok(data) => self.chunk = data,
                     Err(frame) => self.trailers = frame.into_trailers().ok(),
                 },
                 Some(Err(error)) => return Poll::Ready(Err((self.on_error)(&error))),
-                None if self.joined.is_empty() => return Poll::Ready(Ok(None)),
-                // The text of grpc-go.
+                None if self.partial_message.is_empty() => return Poll::Ready(Ok(None)),
+                // The error message matches grpc-go.
                 None => return Poll::Ready(Err(Status::internal("unexpected EOF"))),
             }
-            self.reservation.count_received(self.piece.len());
+            self.reservation.count_received(self.chunk.len());
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Interface for the handler of raft's paths on the peer listener, which the `peer` crate
-//! implements.
+//! The interface through which the `peer` crate handles `/raft` requests on the peer listener.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -10,31 +9,34 @@ use bytes::Bytes;
 use http::{Request, Response};
 use hyper::body::Incoming;
 
-/// Response body of the handler. The shard of the connection polls it. All data of one poll is sent
-/// in one write.
+/// The body of a Raft HTTP response. The connection's shard polls it, and sends all data from one
+/// poll in a single write.
 pub type RaftBody = Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>;
 
-/// A response in progress. Runs on the shard of its connection.
+/// A future that produces a Raft HTTP response. Runs on the connection's shard.
 pub type RaftResponse = Pin<Box<dyn Future<Output = Response<RaftBody>>>>;
 
 /// Handler for `/raft` and all paths below it on the peer listeners, except `/raft/probing`.
 pub trait RaftHttpHandler: Send + Sync + 'static {
-    /// Answers a request from the address `remote`. The header `connection: close` in the response
-    /// ends the connection.
+    /// Handles a request from the address `remote`. A `connection: close` header in the response
+    /// closes the connection.
     fn handle(&self, request: Request<Incoming>, remote: &str) -> RaftResponse;
 }
 
-/// Returns whether a path belongs to raft's handler.
+/// Returns whether requests for `path` are routed to the [`RaftHttpHandler`].
+// RENAME is_raft=is_raft_path
 pub fn is_raft(path: &str) -> bool {
-    let below = path.strip_prefix("/raft");
-    below.is_some_and(|below| below.is_empty() || below.starts_with('/')) && path != PROBING
+    let suffix = path.strip_prefix("/raft");
+    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('/'))
+        && path != PROBING_PATH
 }
 
-const PROBING: &str = "/raft/probing";
+const PROBING_PATH: &str = "/raft/probing";
 
-/// Counter of open responses: the raft responses of a shard, or the gRPC calls of a connection.
-/// Raft's streams end only with one of their two members, so a server that shuts down does not wait
-/// for them.
+/// Counts responses in progress: a shard's Raft responses, or a connection's gRPC calls.
+///
+/// Raft streams stay open until one of the two members stops, so the server does not wait for them
+/// during shutdown.
 #[derive(Clone, Default)]
 pub struct InFlightCount(Rc<Cell<usize>>);
 
@@ -51,7 +53,7 @@ impl InFlightCount {
     }
 }
 
-/// One response in the count of [`InFlightCount`], until dropped.
+/// Decrements its [`InFlightCount`] when dropped.
 pub struct InFlightGuard(Rc<Cell<usize>>);
 
 impl Drop for InFlightGuard {
@@ -65,7 +67,7 @@ mod tests {
     use super::is_raft;
 
     #[test]
-    fn paths_of_raft() {
+    fn raft_handler_matches_raft_paths_except_probing() {
         for path in ["/raft", "/raft/snapshot", "/raft/stream/message/8e9e05c52164694d", "/raft/"] {
             assert!(is_raft(path), "{path}");
         }

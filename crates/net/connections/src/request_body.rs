@@ -1,8 +1,8 @@
-//! HTTP/1 request bodies that are read to their end, even if the response does not depend on them.
+//! Drains HTTP/1 request bodies that the handler did not read to the end.
 //!
-//! A connection accepts the next request only after the previous body was read completely. hyper
-//! closes the connection if a handler leaves a part of the body. Go's server first reads up to 256
-//! KiB of that part, and clients rely on the open connection.
+//! A connection can only serve the next request once the previous body has been consumed, so hyper
+//! closes it if a handler leaves data unread. Go's server first discards up to 256 KiB of that
+//! data, and clients rely on the connection staying open.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,49 +18,48 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use mainstay_types::limits::REQUEST_DRAIN_BYTES_MAX;
 
-/// Usual time limit for reading the rest of a body. Afterwards the connection closes, and the
-/// response announces it.
+/// Default time limit for draining a body. If it expires, the response is sent with
+/// `connection: close`.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of a request. On drop, the unread part goes to its [`UnreadBody`].
 pub struct RequestBody {
     incoming: Option<Incoming>,
-    /// Whether the client waits for `100-continue` before it sends the body (`Expect:
-    /// 100-continue`), which it has not got yet.
+    /// Whether the client sent `Expect: 100-continue` and is still waiting for that response.
     awaits_continue: bool,
-    unread: UnreadBody,
+    unread_body: UnreadBody,
 }
 
-/// The unread rest of a request body.
+/// Receives the part of a [`RequestBody`] that the handler did not read.
 #[derive(Clone, Default)]
-pub struct UnreadBody(Rc<RefCell<Leftover>>);
+pub struct UnreadBody(Rc<RefCell<BodyRemainder>>);
 
 #[derive(Default)]
-enum Leftover {
+enum BodyRemainder {
     #[default]
     Nothing,
-    /// The client has not got `100-continue`, but may send the body anyway.
+    /// The client has not received `100 Continue`, but may send the body anyway.
     AwaitingContinue,
     Partial(Incoming),
 }
 
 impl RequestBody {
-    /// Wraps the body of a request with `headers`.
-    pub fn new(incoming: Incoming, headers: &HeaderMap, rest: &UnreadBody) -> RequestBody {
-        let unasked = headers.contains_key(EXPECT);
-        RequestBody { incoming: Some(incoming), awaits_continue: unasked, unread: rest.clone() }
+    /// Wraps a request body. Whatever remains when it is dropped is passed to `unread_body`.
+    pub fn new(incoming: Incoming, headers: &HeaderMap, unread_body: &UnreadBody) -> RequestBody {
+        let awaits_continue = headers.contains_key(EXPECT);
+        RequestBody { incoming: Some(incoming), awaits_continue, unread_body: unread_body.clone() }
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
         if let Some(incoming) = self.incoming.take().filter(|body| !body.is_end_stream()) {
-            let left = if self.awaits_continue {
-                Leftover::AwaitingContinue
+            let remainder = if self.awaits_continue {
+                BodyRemainder::AwaitingContinue
             } else {
-                Leftover::Partial(incoming)
+                BodyRemainder::Partial(incoming)
             };
-            *self.unread.0.borrow_mut() = left;
+            *self.unread_body.0.borrow_mut() = remainder;
         }
     }
 }
@@ -90,50 +89,56 @@ impl Body for RequestBody {
 }
 
 impl UnreadBody {
-    /// Reads the rest of the body. If that is more than [`REQUEST_DRAIN_BYTES_MAX`] or takes longer
-    /// than `timeout`, adds the header that closes the connection after the response.
+    /// Discards the rest of the body. If it exceeds [`REQUEST_DRAIN_BYTES_MAX`] or takes longer
+    /// than `timeout`, adds `connection: close` to `response`.
+    // RENAME drain_before=drain_or_close
     pub async fn drain_before<B>(&self, response: &mut Response<B>, timeout: Duration) {
-        let left = std::mem::take(&mut *self.0.borrow_mut());
-        let is_read = match left {
-            Leftover::Nothing => return,
-            Leftover::AwaitingContinue => false,
-            Leftover::Partial(body) => {
-                tokio::time::timeout(timeout, drain(body)).await.unwrap_or(false)
+        let remainder = std::mem::take(&mut *self.0.borrow_mut());
+        let is_drained = match remainder {
+            BodyRemainder::Nothing => return,
+            BodyRemainder::AwaitingContinue => false,
+            BodyRemainder::Partial(body) => {
+                tokio::time::timeout(timeout, try_drain(body)).await.unwrap_or(false)
             }
         };
-        if !is_read {
-            let close = http::HeaderValue::from_static("close");
-            response.headers_mut().insert(http::header::CONNECTION, close);
+
+        if !is_drained {
+            let header_value = http::HeaderValue::from_static("close");
+            response.headers_mut().insert(http::header::CONNECTION, header_value);
         }
     }
 }
 
-/// Reads the body of a request that was answered without it, so that the connection can stay open.
-/// If the body is too long, `response` gets the header that closes the connection.
+/// Discards the body of a request that was handled without reading it, so that the connection can
+/// be reused. If that fails, adds `connection: close` to `response`.
 pub async fn drain_body<B>(request: Request<Incoming>, response: &mut Response<B>) {
     let (parts, body) = request.into_parts();
-    let rest = UnreadBody::default();
-    drop(RequestBody::new(body, &parts.headers, &rest));
+    let unread_body = UnreadBody::default();
+    drop(RequestBody::new(body, &parts.headers, &unread_body));
+
     if parts.version < Version::HTTP_2 {
-        rest.drain_before(response, DRAIN_TIMEOUT).await;
+        unread_body.drain_before(response, DRAIN_TIMEOUT).await;
     }
 }
 
-/// Reads the body, and returns whether it ended within the limit.
-async fn drain(mut body: Incoming) -> bool {
-    let mut capacity = REQUEST_DRAIN_BYTES_MAX;
+/// Discards the body, and returns whether its end was reached within the size limit.
+async fn try_drain(mut body: Incoming) -> bool {
+    let mut remaining_bytes = REQUEST_DRAIN_BYTES_MAX;
     loop {
-        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        if announced > capacity {
+        let announced_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        if announced_len > remaining_bytes {
             return false;
         }
+
         match poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             None => return true,
             Some(Err(_)) => return false,
             Some(Ok(frame)) => {
-                let len = frame.data_ref().map_or(0, Bytes::len);
-                let Some(less) = capacity.checked_sub(len) else { return false };
-                capacity = less;
+                let data_len = frame.data_ref().map_or(0, Bytes::len);
+                if data_len > remaining_bytes {
+                    return false;
+                }
+                remaining_bytes -= data_len;
             }
         }
     }

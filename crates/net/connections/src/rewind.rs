@@ -6,19 +6,21 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// Returns the detected bytes first, then the rest of the stream.
+/// A stream that replays already consumed bytes before reading from the underlying stream.
+// RENAME Rewind=RewindStream
 pub struct Rewind<IO> {
     prefix: Vec<u8>,
-    returned: usize,
+    prefix_offset: usize,
     io: IO,
 }
 
-/// Protocol that a client begins with.
+/// The protocol of a connection, as detected from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Protocol=DetectedProtocol
 pub enum Protocol {
-    /// TLS: a handshake record.
+    /// The client sent a TLS handshake record.
     Tls,
-    /// HTTP/2: the client's preface.
+    /// The client sent the HTTP/2 preface.
     Http2,
     /// Anything else: HTTP/1, or invalid data that the HTTP/1 parser will refuse.
     Http1,
@@ -26,55 +28,59 @@ pub enum Protocol {
     Closed,
 }
 
-/// First bytes of every HTTP/2 client (RFC 9113, 3.4).
+/// The preface that every HTTP/2 client sends first (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Type of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
 impl<IO: AsyncRead + Unpin> Rewind<IO> {
-    /// Reads until the protocol is known.
+    /// Reads until the protocol is known, and returns it with a stream that replays those bytes.
     ///
     /// # Errors
-    /// The error of the socket.
+    /// Fails if reading from `io` fails.
     pub async fn peek_protocol(mut io: IO) -> io::Result<(Protocol, Rewind<IO>)> {
-        let mut seen = Vec::with_capacity(PREFACE.len());
-        let opening = loop {
-            if let Some(opening) = detect(&seen) {
-                break opening;
+        let mut prefix = Vec::with_capacity(PREFACE.len());
+        let protocol = loop {
+            if let Some(protocol) = detect_protocol(&prefix) {
+                break protocol;
             }
+
             let mut buffer = [0; PREFACE.len()];
-            let capacity = PREFACE.len() - seen.len();
-            let count = io.read(&mut buffer[..capacity]).await?;
-            if count == 0 {
-                break if seen.is_empty() { Protocol::Closed } else { Protocol::Http1 };
+            let capacity = PREFACE.len() - prefix.len();
+            let read_len = io.read(&mut buffer[..capacity]).await?;
+            if read_len == 0 {
+                break if prefix.is_empty() { Protocol::Closed } else { Protocol::Http1 };
             }
-            seen.extend_from_slice(&buffer[..count]);
+            prefix.extend_from_slice(&buffer[..read_len]);
         };
-        Ok((opening, Rewind { prefix: seen, returned: 0, io }))
+
+        Ok((protocol, Rewind { prefix, prefix_offset: 0, io }))
     }
 }
 
 impl<IO> Rewind<IO> {
-    /// Returns whether the first bytes ask for the health or the metrics of the server.
+    /// Returns whether the stream starts with a request for a health or metrics endpoint.
     pub(crate) fn is_probe(&self) -> bool {
         let Some(path) = self.prefix.strip_prefix(b"GET /") else { return false };
-        ["livez", "readyz", "health", "metrics"].iter().any(|one| path.starts_with(one.as_bytes()))
+        ["livez", "readyz", "health", "metrics"]
+            .iter()
+            .any(|name| path.starts_with(name.as_bytes()))
     }
 
     /// Wraps a stream that has not been read yet.
     pub(crate) fn new(io: IO) -> Rewind<IO> {
-        Rewind { prefix: Vec::new(), returned: 0, io }
+        Rewind { prefix: Vec::new(), prefix_offset: 0, io }
     }
 
     /// Puts `bytes` back in front of the stream.
     pub(crate) fn rewind(&mut self, bytes: &[u8]) {
-        self.prefix.splice(..self.returned, bytes.iter().copied());
-        self.returned = 0;
+        self.prefix.splice(..self.prefix_offset, bytes.iter().copied());
+        self.prefix_offset = 0;
     }
 
-    /// Returns the stream, and the detected bytes that were not read yet.
+    /// Returns the underlying stream, and the bytes that have not been replayed yet.
     pub(crate) fn into_parts(mut self) -> (IO, Vec<u8>) {
-        (self.io, self.prefix.split_off(self.returned))
+        (self.io, self.prefix.split_off(self.prefix_offset))
     }
 
     /// Returns the inner stream.
@@ -83,14 +89,15 @@ impl<IO> Rewind<IO> {
     }
 }
 
-fn detect(seen: &[u8]) -> Option<Protocol> {
-    if *seen.first()? == TLS_HANDSHAKE {
+/// Identifies the protocol from a connection's first bytes. Returns `None` if more are needed.
+fn detect_protocol(prefix: &[u8]) -> Option<Protocol> {
+    if *prefix.first()? == TLS_HANDSHAKE {
         return Some(Protocol::Tls);
     }
-    if !PREFACE.starts_with(seen) {
+    if !PREFACE.starts_with(prefix) {
         return Some(Protocol::Http1);
     }
-    (seen.len() == PREFACE.len()).then_some(Protocol::Http2)
+    (prefix.len() == PREFACE.len()).then_some(Protocol::Http2)
 }
 
 impl<IO: AsyncRead + Unpin> AsyncRead for Rewind<IO> {
@@ -99,13 +106,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Rewind<IO> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.returned < self.prefix.len() {
-            let rest = &self.prefix[self.returned..];
-            let count = rest.len().min(buf.remaining());
-            buf.put_slice(&rest[..count]);
-            self.returned += count;
+        if self.prefix_offset < self.prefix.len() {
+            let unread_prefix = &self.prefix[self.prefix_offset..];
+            let copy_len = unread_prefix.len().min(buf.remaining());
+            buf.put_slice(&unread_prefix[..copy_len]);
+            self.prefix_offset += copy_len;
             return Poll::Ready(Ok(()));
         }
+
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
@@ -145,13 +153,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_bytes_tell() {
-        assert_eq!(detect(b""), None);
-        assert_eq!(detect(b"\x16\x03"), Some(Protocol::Tls));
-        assert_eq!(detect(b"P"), None);
-        assert_eq!(detect(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r"), None);
-        assert_eq!(detect(PREFACE), Some(Protocol::Http2));
-        assert_eq!(detect(b"POST"), Some(Protocol::Http1));
-        assert_eq!(detect(b"GET / HTTP/1.1\r\n"), Some(Protocol::Http1));
+    fn detect_protocol_distinguishes_tls_http1_and_http2() {
+        assert_eq!(detect_protocol(b""), None);
+        assert_eq!(detect_protocol(b"\x16\x03"), Some(Protocol::Tls));
+        assert_eq!(detect_protocol(b"P"), None);
+        assert_eq!(detect_protocol(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r"), None);
+        assert_eq!(detect_protocol(PREFACE), Some(Protocol::Http2));
+        assert_eq!(detect_protocol(b"POST"), Some(Protocol::Http1));
+        assert_eq!(detect_protocol(b"GET / HTTP/1.1\r\n"), Some(Protocol::Http1));
     }
 }

@@ -1,51 +1,52 @@
-//! Shutdown signal of a server, for all its threads and tasks.
+//! Broadcasts a server's shutdown to all of its threads and tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-/// Shutdown signal of the server.
+/// A handle for checking or awaiting the server's shutdown.
 #[derive(Clone)]
+// RENAME Shutdown=ShutdownSignal
 pub struct Shutdown {
-    flag: Arc<AtomicBool>,
+    is_triggered: Arc<AtomicBool>,
     signal: watch::Receiver<bool>,
 }
 
 /// Triggers the shutdown that [`Shutdown`] signals.
 pub struct ShutdownTrigger {
-    flag: Arc<AtomicBool>,
+    is_triggered: Arc<AtomicBool>,
     signal: watch::Sender<bool>,
 }
 
 impl Shutdown {
-    /// Makes a signal and its trigger.
+    /// Creates a connected trigger and signal.
     pub fn pair() -> (ShutdownTrigger, Shutdown) {
-        let flag = Arc::new(AtomicBool::new(false));
+        let is_triggered = Arc::new(AtomicBool::new(false));
         let (sender, receiver) = watch::channel(false);
         (
-            ShutdownTrigger { flag: Arc::clone(&flag), signal: sender },
-            Shutdown { flag, signal: receiver },
+            ShutdownTrigger { is_triggered: Arc::clone(&is_triggered), signal: sender },
+            Shutdown { is_triggered, signal: receiver },
         )
     }
 
     /// Returns whether the server is shutting down.
     pub fn is_set(&self) -> bool {
-        self.flag.load(Ordering::Acquire)
+        self.is_triggered.load(Ordering::Acquire)
     }
 
     /// Waits until the server shuts down.
     pub async fn wait(&self) {
         let mut receiver = self.signal.clone();
         // An error means that the server is already gone.
-        let _ = receiver.wait_for(|ended| *ended).await;
+        let _ = receiver.wait_for(|is_triggered| *is_triggered).await;
     }
 }
 
 impl ShutdownTrigger {
     /// Signals the shutdown to all clones of [`Shutdown`].
     pub fn trigger(&self) {
-        self.flag.store(true, Ordering::Release);
+        self.is_triggered.store(true, Ordering::Release);
         // An error means that all receivers are gone.
         let _ = self.signal.send(true);
     }

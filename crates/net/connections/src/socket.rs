@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-/// Interval of the kernel's probes on an idle TCP connection (30 s, as in etcd).
+/// Interval between TCP keepalive probes on an idle connection, as in etcd.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// A connected socket that is not registered with a runtime.
@@ -17,21 +17,23 @@ pub enum DetachedSocket {
     Unix(std::os::unix::net::UnixStream),
 }
 
-/// A connected socket, in or outside a runtime.
+/// A connected socket that can move between tokio runtimes.
+// RENAME Socket=AcceptedSocket
 pub enum Socket {
-    /// TCP.
+    /// A TCP socket that is registered with a runtime.
     Tcp(TcpStream),
-    /// Unix socket.
+    /// A unix socket that is registered with a runtime.
     Unix(UnixStream),
     /// Not registered, while the socket moves to another thread.
     Detached(DetachedSocket),
-    /// Lost, because registration failed.
+    /// The socket was closed because registering or deregistering it failed.
+    // RENAME Lost=Closed
     Lost,
 }
 
 impl From<DetachedSocket> for Socket {
-    fn from(detached: DetachedSocket) -> Socket {
-        Socket::Detached(detached)
+    fn from(socket: DetachedSocket) -> Socket {
+        Socket::Detached(socket)
     }
 }
 
@@ -39,7 +41,7 @@ impl Socket {
     /// Registers the socket with the runtime of the current thread.
     ///
     /// # Errors
-    /// The runtime could not register it.
+    /// Fails if the runtime's I/O driver rejects the socket, which is then closed.
     pub(crate) fn register(&mut self) -> io::Result<()> {
         *self = match std::mem::replace(self, Socket::Lost) {
             Socket::Detached(DetachedSocket::Tcp(stream)) => {
@@ -49,7 +51,7 @@ impl Socket {
             Socket::Detached(DetachedSocket::Unix(stream)) => {
                 Socket::Unix(UnixStream::from_std(stream)?)
             }
-            registered => registered,
+            socket => socket,
         };
         Ok(())
     }
@@ -57,27 +59,27 @@ impl Socket {
     /// Deregisters the socket from its runtime.
     ///
     /// # Errors
-    /// The runtime could not deregister it.
+    /// Fails if the runtime cannot release the socket, which is then closed.
     pub(crate) fn deregister(&mut self) -> io::Result<()> {
         *self = match std::mem::replace(self, Socket::Lost) {
             Socket::Tcp(stream) => Socket::Detached(DetachedSocket::Tcp(stream.into_std()?)),
             Socket::Unix(stream) => Socket::Detached(DetachedSocket::Unix(stream.into_std()?)),
-            detached => detached,
+            socket => socket,
         };
         Ok(())
     }
 
-    /// Makes the kernel close the connection if written data is not acknowledged within `time`.
+    /// Makes the kernel close the connection if written data is not acknowledged within `timeout`.
     /// Errors are ignored.
-    pub(crate) fn set_write_timeout(&self, time: Duration) {
+    pub(crate) fn set_write_timeout(&self, timeout: Duration) {
         if let Socket::Tcp(stream) = self {
-            let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-            let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, millis);
+            let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+            let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms);
         }
     }
 }
 
-fn not_registered<T>() -> Poll<io::Result<T>> {
+fn not_connected_error<T>() -> Poll<io::Result<T>> {
     Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
 }
 
@@ -90,7 +92,7 @@ impl AsyncRead for Socket {
         match self.get_mut() {
             Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
             Socket::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-            Socket::Detached(_) | Socket::Lost => not_registered(),
+            Socket::Detached(_) | Socket::Lost => not_connected_error(),
         }
     }
 }
@@ -104,7 +106,7 @@ impl AsyncWrite for Socket {
         match self.get_mut() {
             Socket::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
             Socket::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-            Socket::Detached(_) | Socket::Lost => not_registered(),
+            Socket::Detached(_) | Socket::Lost => not_connected_error(),
         }
     }
 
@@ -112,7 +114,7 @@ impl AsyncWrite for Socket {
         match self.get_mut() {
             Socket::Tcp(stream) => Pin::new(stream).poll_flush(cx),
             Socket::Unix(stream) => Pin::new(stream).poll_flush(cx),
-            Socket::Detached(_) | Socket::Lost => not_registered(),
+            Socket::Detached(_) | Socket::Lost => not_connected_error(),
         }
     }
 
@@ -120,7 +122,7 @@ impl AsyncWrite for Socket {
         match self.get_mut() {
             Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
             Socket::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-            Socket::Detached(_) | Socket::Lost => not_registered(),
+            Socket::Detached(_) | Socket::Lost => not_connected_error(),
         }
     }
 }

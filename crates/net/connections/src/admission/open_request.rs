@@ -1,7 +1,7 @@
-//! Keeps the memory of a call counted until its response is written.
+//! Accounts for the memory of a call until its response has been written.
 //!
-//! HTTP/2 takes a response long before the client reads it. A client without a window, or with
-//! streams that never end, could otherwise leave thousands of calls that nothing counts.
+//! h2 accepts a response long before the client reads it. A client with a zero flow control window,
+//! or with streams that never finish, could otherwise pile up thousands of unaccounted calls.
 
 use std::io::IoSlice;
 use std::pin::Pin;
@@ -18,57 +18,69 @@ use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEAD
 use super::Admission;
 use crate::messages::too_many_calls;
 
-/// Calls that are part of the memory of their connection, and are never refused.
+/// Number of calls that the connection's own reservation covers. These are never rejected.
 const GUARANTEED_CALLS: usize = 4;
 
-/// A request. Its connection is idle once the last one is dropped.
+/// A guard for a request in progress. The connection becomes idle when the last one is dropped.
 pub struct OpenRequest {
     admission: Rc<Admission>,
     _memory: Option<Reservation>,
 }
 
 impl OpenRequest {
-    /// Begins a request. The one call of an HTTP/1 connection is part of the connection's memory.
+    /// Starts accounting for a request. HTTP/1 allows only one request at a time, which the
+    /// connection's own reservation covers.
     ///
     /// # Errors
-    /// There is no memory for another call. It cannot wait, because a waiting call takes as much.
+    /// Returns `ResourceExhausted` if there is no memory for another call. Waiting would not
+    /// help, because a waiting call uses just as much memory.
     pub fn begin<B>(
         admission: &Rc<Admission>,
         request: &Request<B>,
     ) -> Result<Rc<OpenRequest>, Status> {
+        let open_count = admission.open_requests.get() + 1;
+        // An earlier request from the same socket read may have completed and reset the count.
+        admission.count_call_memory(
+            (open_count * CALL_BYTES).saturating_sub(admission.received_bytes.get()),
+        );
+
         let mut memory = None;
-        let open = admission.open_requests.get() + 1;
-        // An earlier request of the same read may have left the connection idle.
-        admission.count_calls((open * CALL_BYTES).saturating_sub(admission.received.get()));
-        if !admission.is_counted() && request.version() == Version::HTTP_2 {
-            let fields = request.headers().values().map(|it| it.len() + UNTRUSTED_HEADERS_FACTOR);
-            let bytes = CALL_BYTES + fields.sum::<usize>().saturating_sub(SMALL_MESSAGE_BYTES_MAX);
-            let reserved = admission.client.try_reserve(Account::Calls, bytes);
-            if reserved.is_none() && open > GUARANTEED_CALLS {
+        if !admission.charges_all_data() && request.version() == Version::HTTP_2 {
+            let header_bytes: usize = request
+                .headers()
+                .values()
+                .map(|value| value.len() + UNTRUSTED_HEADERS_FACTOR)
+                .sum();
+            let bytes = CALL_BYTES + header_bytes.saturating_sub(SMALL_MESSAGE_BYTES_MAX);
+            let reservation = admission.client.try_reserve(Account::Calls, bytes);
+            if reservation.is_none() && open_count > GUARANTEED_CALLS {
                 return Err(too_many_calls(&admission.client));
             }
-            memory = reserved;
+            memory = reservation;
         }
-        admission.open_requests.set(open);
+
+        admission.open_requests.set(open_count);
         Ok(Rc::new(OpenRequest { admission: Rc::clone(admission), _memory: memory }))
     }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let open = self.admission.open_requests.get() - 1;
-        self.admission.open_requests.set(open);
-        if open == 0 {
+        let open_count = self.admission.open_requests.get() - 1;
+        self.admission.open_requests.set(open_count);
+        if open_count == 0 {
             self.admission.mark_idle();
         }
     }
 }
 
-/// A response body or a piece of its data, which keeps the request open.
+/// A response body, or a chunk of its data, that keeps its [`OpenRequest`] alive.
+// RENAME Counted=TrackedResponse
 pub struct Counted<T> {
     inner: T,
     request: Option<Rc<OpenRequest>>,
-    /// Whether reading the data is progress. Small events must not hide a list that is not read.
+    /// Only large chunks count as progress, so that small watch events cannot hide that the
+    /// client has stopped reading a large response.
     is_large: bool,
 }
 
@@ -88,12 +100,14 @@ impl<B: Body + Unpin> Body for Counted<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
-        let count = |data: B::Data| {
-            self.request.iter().for_each(|it| it.admission.count_received(data.remaining()));
+        let track_chunk = |data: B::Data| {
+            if let Some(request) = &self.request {
+                request.admission.count_received(data.remaining());
+            }
             let is_large = data.remaining() > SMALL_MESSAGE_BYTES_MAX;
             Counted { inner: data, request: self.request.clone(), is_large }
         };
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(count))))
+        Poll::Ready(frame.map(|result| result.map(|frame| frame.map_data(track_chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -119,7 +133,9 @@ impl<D: Buf> Buf for Counted<D> {
     }
 
     fn advance(&mut self, count: usize) {
-        if let Some(request) = self.request.as_ref().filter(|_| self.is_large) {
+        if self.is_large
+            && let Some(request) = &self.request
+        {
             request.admission.client.count_moved(Account::Responses, count);
         }
         self.inner.advance(count);

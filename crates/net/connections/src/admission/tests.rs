@@ -11,36 +11,37 @@ use super::*;
 use crate::MessageReservation;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The share of each account.
-const SHARE: usize = 2 << 20;
-/// One such message fills the memory for untrusted clients, and two that for requests.
-const LARGE: usize = 700 << 10;
+/// The memory guaranteed to each account.
+const ACCOUNT_SHARE_BYTES: usize = 2 << 20;
+/// One message of this size fills the untrusted account, and two fill the requests account.
+const LARGE_MESSAGE_BYTES: usize = 700 << 10;
 
-fn connections<const N: usize>() -> [Rc<Admission>; N] {
-    let budget = Arc::new(Budget::sharing(16 * SHARE, 8 * SHARE));
+fn new_connections<const N: usize>() -> [Rc<Admission>; N] {
+    let budget = Arc::new(Budget::sharing(16 * ACCOUNT_SHARE_BYTES, 8 * ACCOUNT_SHARE_BYTES));
     let control = Arc::new(AdmissionControl::new(budget, N, STALL_TIMEOUT));
     std::array::from_fn(|_| Rc::new(Admission::new(&control, "")))
 }
 
-fn cx() -> Context<'static> {
+fn noop_context() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }
 
-fn has_memory(message: &mut MessageReservation) -> bool {
-    message.poll_reserve(LARGE, &mut cx()) == Poll::Ready(Ok(()))
+fn try_reserve_large(message: &mut MessageReservation) -> bool {
+    message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()) == Poll::Ready(Ok(()))
 }
 
-fn open(admission: &Rc<Admission>) -> Option<Rc<OpenRequest>> {
+fn open_request(admission: &Rc<Admission>) -> Option<Rc<OpenRequest>> {
     let request = http::Request::builder().version(http::Version::HTTP_2).body(()).unwrap();
     OpenRequest::begin(admission, &request).ok()
 }
 
-/// Returns whether the connection is closed within many stall timeouts of tokio's paused clock.
-async fn is_closed(admission: &Admission, each: impl Fn()) -> bool {
+/// Runs the connection for ten stall timeouts on tokio's paused clock, calling `on_tick`
+/// periodically. Returns whether the connection was closed.
+async fn is_closed_as_stalled(admission: &Admission, on_tick: impl Fn()) -> bool {
     let work = pin!(async {
         let mut interval = tokio::time::interval(STALL_TIMEOUT / 20);
         for _ in 0..200 {
-            each();
+            on_tick();
             interval.tick().await;
         }
     });
@@ -48,115 +49,145 @@ async fn is_closed(admission: &Admission, each: impl Fn()) -> bool {
 }
 
 #[test]
-fn a_login_is_read_while_other_strangers_fill_their_memory() {
-    let [greedy, login] = connections();
-    greedy.count_received(SHARE);
-    assert!(greedy.poll_read(&mut cx()).is_pending());
-    login.count_received(UNTRUSTED_GUARANTEED_BYTES);
-    assert!(login.poll_read(&mut cx()).is_ready());
-    greedy.mark_trusted();
-    assert_eq!(greedy.client.budget().used(Account::Untrusted), 0);
+fn login_is_read_while_untrusted_account_is_full() {
+    let [flooder, login_connection] = new_connections();
+    flooder.count_received(ACCOUNT_SHARE_BYTES);
+    assert!(flooder.poll_read(&mut noop_context()).is_pending());
+
+    login_connection.count_received(UNTRUSTED_GUARANTEED_BYTES);
+    assert!(login_connection.poll_read(&mut noop_context()).is_ready());
+
+    flooder.mark_trusted();
+    assert_eq!(flooder.client.budget().used(Account::Untrusted), 0);
 }
 
 #[test]
-fn calls_count_that_begin_after_an_earlier_one_of_their_read_has_ended() {
-    let [client] = connections();
-    drop(open(&client));
-    let _calls: Vec<_> = (0..200).map(|_| open(&client)).collect();
-    assert!(client.poll_read(&mut cx()).is_pending());
+fn calls_opened_after_idle_reset_are_charged() {
+    let [connection] = new_connections();
+    drop(open_request(&connection));
+    let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
+    assert!(connection.poll_read(&mut noop_context()).is_pending());
 }
 
 #[test]
-fn a_response_counts_until_its_data_is_written() {
-    let [client] = connections();
-    let mut body = Counted::new("x".repeat(SHARE), open(&client));
-    let data = Pin::new(&mut body).poll_frame(&mut cx());
+fn response_is_charged_until_its_data_is_dropped() {
+    let [connection] = new_connections();
+    let mut body = Counted::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
+    let data = Pin::new(&mut body).poll_frame(&mut noop_context());
     drop(body);
-    assert!(client.poll_read(&mut cx()).is_pending());
+    assert!(connection.poll_read(&mut noop_context()).is_pending());
+
     drop(data);
-    assert!(client.poll_read(&mut cx()).is_ready());
+    assert!(connection.poll_read(&mut noop_context()).is_ready());
 }
 
 #[test]
-fn a_client_with_many_open_calls_is_refused_before_others_are() {
-    let [heavy, light] = connections();
-    [&heavy, &light].iter().for_each(|it| it.mark_trusted());
-    let calls: Vec<_> = std::iter::from_fn(|| open(&heavy)).collect();
-    assert!(calls.len() > 500 && open(&light).is_some());
+fn call_limit_rejects_heavy_client_but_admits_light_client() {
+    let [heavy_client, light_client] = new_connections();
+    heavy_client.mark_trusted();
+    light_client.mark_trusted();
+
+    let calls: Vec<_> = std::iter::from_fn(|| open_request(&heavy_client)).collect();
+    assert!(calls.len() > 500);
+    assert!(open_request(&light_client).is_some());
 }
 
 #[test]
-fn a_message_keeps_its_memory_until_it_is_dropped_and_others_of_its_connection_wait() {
-    let [client] = connections();
-    client.mark_trusted();
-    let [mut first, mut second, mut third] = [(); 3].map(|()| MessageReservation::new(&client));
-    assert!(has_memory(&mut first) && has_memory(&mut second) && !has_memory(&mut third));
-    let slice = first.finish(Bytes::from(vec![0; LARGE])).slice(..1);
-    assert!(!has_memory(&mut third) && client.client.held(Account::Calls) > 0);
+fn message_holds_reservation_until_last_slice_is_dropped() {
+    let [connection] = new_connections();
+    connection.mark_trusted();
+    let mut first_message = MessageReservation::new(&connection);
+    let mut second_message = MessageReservation::new(&connection);
+    let mut third_message = MessageReservation::new(&connection);
+    assert!(try_reserve_large(&mut first_message));
+    assert!(try_reserve_large(&mut second_message));
+    assert!(!try_reserve_large(&mut third_message));
+
+    let slice = first_message.finish(Bytes::from(vec![0; LARGE_MESSAGE_BYTES])).slice(..1);
+    assert!(!try_reserve_large(&mut third_message));
+    assert!(connection.client.held(Account::Calls) > 0);
+
     drop(slice);
-    assert!(has_memory(&mut third) && client.client.held(Account::Calls) == 0);
+    assert!(try_reserve_large(&mut third_message));
+    assert_eq!(connection.client.held(Account::Calls), 0);
 }
 
 #[test]
-fn the_reserved_message_of_a_stranger_is_read_while_others_wait() {
-    let [one, other] = connections();
-    let [mut first, mut second] = [&one, &other].map(MessageReservation::new);
-    assert!(has_memory(&mut first) && !has_memory(&mut second));
-    one.count_received(LARGE);
-    assert!(one.poll_read(&mut cx()).is_ready());
-    drop(first);
-    assert!(!has_memory(&mut second), "the data of a reset call may still be in memory");
-    one.mark_idle();
-    assert!(has_memory(&mut second));
+fn untrusted_message_with_reservation_is_read_while_others_wait() {
+    let [holder, waiter] = new_connections();
+    let [mut first_message, mut second_message] = [&holder, &waiter].map(MessageReservation::new);
+    assert!(try_reserve_large(&mut first_message));
+    assert!(!try_reserve_large(&mut second_message));
+
+    holder.count_received(LARGE_MESSAGE_BYTES);
+    assert!(holder.poll_read(&mut noop_context()).is_ready());
+
+    drop(first_message);
+    assert!(
+        !try_reserve_large(&mut second_message),
+        "the data of a reset call may still be in memory"
+    );
+
+    holder.mark_idle();
+    assert!(try_reserve_large(&mut second_message));
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_stall_that_keeps_others_waiting_closes_a_connection() {
-    let [holder, waiter] = connections();
-    [&holder, &waiter].iter().for_each(|it| it.set_access(true));
-    let [mut held, mut wanted] = [&holder, &waiter].map(MessageReservation::new);
-    assert!(has_memory(&mut held));
-    assert!(!is_closed(&holder, || ()).await, "nobody waits");
-    held.count_received(PROGRESS_BYTES);
-    assert!(!has_memory(&mut wanted));
-    assert!(!is_closed(&holder, || held.count_received(1 << 10)).await, "a slow link");
-    assert!(!is_closed(&waiter, || ()).await, "waiting is no stall");
-    assert!(is_closed(&holder, || held.count_received(1)).await);
+async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
+    let [holder, waiter] = new_connections();
+    holder.set_access(true);
+    waiter.set_access(true);
+    let mut reserved_message = MessageReservation::new(&holder);
+    let mut waiting_message = MessageReservation::new(&waiter);
+
+    assert!(try_reserve_large(&mut reserved_message));
+    assert!(!is_closed_as_stalled(&holder, || ()).await, "no other connection is waiting");
+
+    reserved_message.count_received(PROGRESS_BYTES);
+    assert!(!try_reserve_large(&mut waiting_message));
+    let receive_slowly = || reserved_message.count_received(1 << 10);
+    assert!(!is_closed_as_stalled(&holder, receive_slowly).await, "a slow link is not a stall");
+    assert!(!is_closed_as_stalled(&waiter, || ()).await, "waiting for memory is not a stall");
+    assert!(is_closed_as_stalled(&holder, || reserved_message.count_received(1)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_beyond_the_memory_for_strangers_is_paused_and_then_closed() {
-    let [greedy] = connections();
-    greedy.count_received(SHARE);
-    assert!(greedy.poll_read(&mut cx()).is_pending() && is_closed(&greedy, || ()).await);
+async fn untrusted_connection_over_budget_is_paused_then_closed() {
+    let [flooder] = new_connections();
+    flooder.count_received(ACCOUNT_SHARE_BYTES);
+    assert!(flooder.poll_read(&mut noop_context()).is_pending());
+    assert!(is_closed_as_stalled(&flooder, || ()).await);
 }
 
 #[test]
-fn without_authentication_a_first_request_may_exceed_the_memory_for_strangers() {
-    let [client] = connections();
-    client.set_access(true);
+fn first_request_may_exceed_untrusted_account_when_auth_is_disabled() {
+    let [connection] = new_connections();
+    connection.set_access(true);
     assert_eq!(
-        MessageReservation::new(&client).poll_reserve(SHARE, &mut cx()),
+        MessageReservation::new(&connection).poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()),
         Poll::Ready(Ok(()))
     );
 }
 
 #[test]
-fn without_authentication_calls_without_a_message_are_paced_until_one_has_a_large_one() {
-    let [client] = connections();
-    client.set_access(true);
-    let _calls: Vec<_> = (0..200).map(|_| open(&client)).collect();
-    assert!(client.poll_read(&mut cx()).is_pending());
-    assert!(has_memory(&mut MessageReservation::new(&client)) && client.is_trusted());
+fn large_message_lifts_call_throttling_when_auth_is_disabled() {
+    let [connection] = new_connections();
+    connection.set_access(true);
+    let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
+    assert!(connection.poll_read(&mut noop_context()).is_pending());
+
+    assert!(try_reserve_large(&mut MessageReservation::new(&connection)));
+    assert!(connection.is_trusted());
 }
 
 #[test]
-fn data_limited_elsewhere_is_not_counted() {
-    let [member] = connections();
-    member.set_exempt(true);
-    member.count_received(100 * SHARE);
-    assert!(member.poll_read(&mut cx()).is_ready(), "a snapshot may be as long as it is");
-    member.set_exempt(false);
-    member.count_received(SHARE);
-    assert!(member.poll_read(&mut cx()).is_pending());
+fn exempt_connection_is_not_throttled() {
+    let [peer] = new_connections();
+    peer.set_exempt(true);
+    peer.count_received(100 * ACCOUNT_SHARE_BYTES);
+    assert!(peer.poll_read(&mut noop_context()).is_ready(), "a snapshot may have any size");
+
+    peer.set_exempt(false);
+    peer.count_received(ACCOUNT_SHARE_BYTES);
+    assert!(peer.poll_read(&mut noop_context()).is_pending());
 }

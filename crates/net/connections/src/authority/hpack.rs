@@ -1,4 +1,4 @@
-//! Rewrites compressed headers (HPACK, RFC 7541) without references to earlier ones.
+//! Rewrites compressed headers (HPACK, RFC 7541) so that they do not use the dynamic table.
 
 use std::collections::VecDeque;
 
@@ -6,155 +6,172 @@ use bytes::Bytes;
 use http::uri::Authority;
 use mainstay_limits::Limit;
 
-use super::Malformed;
+use super::MalformedHeaders;
 
-/// Size of a client's dynamic table. The server announces no other size (RFC 9113, 6.5.2).
+/// Maximum size of the dynamic table: the default, which the server keeps (RFC 9113, 6.5.2).
 const TABLE_BYTES_MAX: usize = 4_096;
-/// Overhead of an entry besides its text (RFC 7541, 4.1).
-const ENTRY_BYTES: usize = 32;
+/// Size that a table entry occupies in addition to its name and value (RFC 7541, 4.1).
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 const AUTHORITY: &[u8] = b":authority";
-/// Index in the static table.
+/// Index of `:authority` in the static table.
 const AUTHORITY_INDEX: usize = 1;
 /// The field `:authority: unnamed`, as a literal.
 pub(super) const UNNAMED_FIELD: &[u8] = b"\x01\x07unnamed";
 
 /// Lengths of the names in the static table, in its order (RFC 7541, appendix A).
-const STATIC_NAMES: [u8; 61] = [
+const STATIC_NAME_LENGTHS: [u8; 61] = [
     10, 7, 7, 5, 5, 7, 7, 7, 7, 7, 7, 7, 7, 7, 14, 15, 15, 13, 6, 27, 3, 5, 13, 13, 19, 16, 16, 14,
     16, 13, 12, 6, 4, 4, 6, 7, 4, 4, 8, 17, 13, 8, 19, 13, 4, 8, 12, 18, 19, 5, 7, 7, 11, 6, 10,
     25, 17, 10, 4, 3, 16,
 ];
 
-/// Dynamic table: earlier headers that a client may refer to.
+/// A mirror of the client's table of earlier header fields, which later requests may refer to.
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct DynamicTable {
     /// Entries and their sizes, newest first.
-    entries: VecDeque<(Field, usize)>,
+    entries: VecDeque<(HeaderField, usize)>,
     bytes: usize,
     /// Table size that the client has announced.
-    max: Option<usize>,
+    max_bytes: Option<usize>,
 }
 
 /// A header block without references to the dynamic table.
-pub(super) struct Rewritten {
+pub(super) struct RewrittenHeaders {
     pub(super) block: Vec<u8>,
-    /// Whether h2 accepts the `:authority`, or there is none. An invalid one is
-    /// [`UNNAMED_FIELD`] in `block`.
+    /// Whether the original `:authority` was absent or acceptable to h2. If not, `block`
+    /// contains [`UNNAMED_FIELD`] in its place.
     pub(super) has_valid_authority: bool,
 }
 
-impl Rewritten {
+impl RewrittenHeaders {
     /// Writes [`UNNAMED_FIELD`] for an invalid `:authority`.
-    fn replace_authority(&mut self) -> Result<(), Malformed> {
+    fn replace_authority(&mut self) -> Result<(), MalformedHeaders> {
         // A second invalid `:authority` is an error. Otherwise a client could send many, and each
         // takes time to check.
-        if !std::mem::replace(&mut self.has_valid_authority, false) {
-            return Err(Malformed);
+        if !self.has_valid_authority {
+            return Err(MalformedHeaders);
         }
+
+        self.has_valid_authority = false;
         self.block.extend_from_slice(UNNAMED_FIELD);
         Ok(())
     }
 }
 
 #[derive(Clone)]
-struct Field {
-    name: Name,
-    value: Text,
+struct HeaderField {
+    name: FieldName,
+    value: StringLiteral,
 }
 
 #[derive(Clone)]
-enum Name {
+enum FieldName {
     /// Index in the static table.
     Static(usize),
-    Text(Text),
+    StringLiteral(StringLiteral),
 }
 
-/// A string, encoded as the client has sent it.
+/// An HPACK string, still in the encoding that the client used (RFC 7541, 5.2).
 #[derive(Clone)]
-struct Text {
+struct StringLiteral {
     bytes: Bytes,
-    huffman: bool,
+    is_huffman_coded: bool,
 }
 
-impl Table {
-    /// Rewrites a header block.
+impl DynamicTable {
+    /// Rewrites a header block, replacing references to the dynamic table with literals.
     ///
     /// # Errors
-    /// The block is not HPACK, or longer than [`Limit::HeaderBytes`] without references.
-    pub(super) fn rewrite(&mut self, block: &[u8]) -> Result<Rewritten, Malformed> {
-        let mut rest = block;
-        let mut rewritten = Rewritten { block: Vec::new(), has_valid_authority: true };
-        while let Some(&first) = rest.first() {
-            let field = match first.leading_zeros() {
-                0 => match integer(&mut rest, 7)? {
+    /// Fails if the block is not valid HPACK, or expands beyond [`Limit::HeaderBytes`].
+    pub(super) fn rewrite(&mut self, block: &[u8]) -> Result<RewrittenHeaders, MalformedHeaders> {
+        let mut input = block;
+        let mut headers = RewrittenHeaders { block: Vec::new(), has_valid_authority: true };
+
+        while let Some(&first_byte) = input.first() {
+            // The leading bits select the representation (RFC 7541, 6).
+            let field = match first_byte.leading_zeros() {
+                // An indexed field. References to the static table can stay as they are.
+                0 => match read_integer(&mut input, 7)? {
                     index @ 2..=61 => {
-                        write_integer(0x80, 7, index, &mut rewritten.block);
+                        write_integer(0x80, 7, index, &mut headers.block);
                         continue;
                     }
+                    // The static `:authority` entry has an empty value, which is invalid.
                     AUTHORITY_INDEX => {
-                        rewritten.replace_authority()?;
+                        headers.replace_authority()?;
                         continue;
                     }
                     index => self.entry(index)?.clone(),
                 },
+                // A literal field that is added to the dynamic table.
                 1 => {
-                    let field = self.literal(&mut rest, 6)?;
+                    let field = self.read_literal_field(&mut input, 6)?;
                     self.insert(field.clone())?;
                     field
                 }
+                // A dynamic table size update.
                 2 => {
-                    let max = integer(&mut rest, 5)?;
-                    self.resize(Some(max).filter(|max| *max <= TABLE_BYTES_MAX).ok_or(Malformed)?);
+                    let max_bytes = read_integer(&mut input, 5)?;
+                    if max_bytes > TABLE_BYTES_MAX {
+                        return Err(MalformedHeaders);
+                    }
+                    self.resize(max_bytes);
                     continue;
                 }
-                _ => self.literal(&mut rest, 4)?,
+                // A literal field that is not indexed.
+                _ => self.read_literal_field(&mut input, 4)?,
             };
-            if field.name.is_ca() && !field.value.is_host() {
-                rewritten.replace_authority()?;
+
+            if field.name.is_authority() && !field.value.is_valid_authority() {
+                headers.replace_authority()?;
                 continue;
             }
-            field.write(&mut rewritten.block);
-            if rewritten.block.len() > Limit::HeaderBytes.size() {
-                return Err(Malformed);
+            field.write(&mut headers.block);
+            if headers.block.len() > Limit::HeaderBytes.size() {
+                return Err(MalformedHeaders);
             }
         }
-        Ok(rewritten)
+        Ok(headers)
     }
 
-    /// Returns an entry of the dynamic table.
-    fn entry(&self, index: usize) -> Result<&Field, Malformed> {
-        let at = index.checked_sub(STATIC_NAMES.len() + 1).ok_or(Malformed)?;
-        self.entries.get(at).map(|(field, _)| field).ok_or(Malformed)
+    /// Looks up a dynamic entry. Its `index` continues the numbering of the static table.
+    fn entry(&self, index: usize) -> Result<&HeaderField, MalformedHeaders> {
+        let position = index.checked_sub(STATIC_NAME_LENGTHS.len() + 1).ok_or(MalformedHeaders)?;
+        self.entries.get(position).map(|(field, _)| field).ok_or(MalformedHeaders)
     }
 
-    fn literal(&self, rest: &mut &[u8], prefix: u32) -> Result<Field, Malformed> {
-        let name = match integer(rest, prefix)? {
-            0 => Name::Text(Text::read(rest)?),
-            index if index <= STATIC_NAMES.len() => Name::Static(index),
+    fn read_literal_field(
+        &self,
+        input: &mut &[u8],
+        prefix_bits: u32,
+    ) -> Result<HeaderField, MalformedHeaders> {
+        let name = match read_integer(input, prefix_bits)? {
+            0 => FieldName::StringLiteral(StringLiteral::read(input)?),
+            index if index <= STATIC_NAME_LENGTHS.len() => FieldName::Static(index),
             index => self.entry(index)?.name.clone(),
         };
-        Ok(Field { name, value: Text::read(rest)? })
+        Ok(HeaderField { name, value: StringLiteral::read(input)? })
     }
 
-    fn insert(&mut self, field: Field) -> Result<(), Malformed> {
+    fn insert(&mut self, field: HeaderField) -> Result<(), MalformedHeaders> {
         let size = field.size()?;
-        let max = self.max.unwrap_or(TABLE_BYTES_MAX);
-        self.evict(max.saturating_sub(size));
-        if size <= max {
+        let max_bytes = self.max_bytes.unwrap_or(TABLE_BYTES_MAX);
+        self.evict(max_bytes.saturating_sub(size));
+        if size <= max_bytes {
             self.bytes += size;
             self.entries.push_front((field, size));
         }
         Ok(())
     }
 
-    fn resize(&mut self, max: usize) {
-        self.max = Some(max);
-        self.evict(max);
+    fn resize(&mut self, max_bytes: usize) {
+        self.max_bytes = Some(max_bytes);
+        self.evict(max_bytes);
     }
 
-    /// Removes the oldest entries until at most `max` bytes are left.
-    fn evict(&mut self, max: usize) {
-        while self.bytes > max
+    /// Removes the oldest entries until at most `max_bytes` bytes are left.
+    fn evict(&mut self, max_bytes: usize) {
+        while self.bytes > max_bytes
             && let Some((_, size)) = self.entries.pop_back()
         {
             self.bytes -= size;
@@ -162,110 +179,119 @@ impl Table {
     }
 }
 
-impl Field {
+impl HeaderField {
     /// Returns the size of the entry in the table.
-    fn size(&self) -> Result<usize, Malformed> {
-        let name = match &self.name {
-            Name::Static(index) => usize::from(STATIC_NAMES[index - 1]),
-            Name::Text(text) => text.len()?,
+    fn size(&self) -> Result<usize, MalformedHeaders> {
+        let name_len = match &self.name {
+            FieldName::Static(index) => usize::from(STATIC_NAME_LENGTHS[index - 1]),
+            FieldName::StringLiteral(text) => text.decoded_len()?,
         };
-        Ok(ENTRY_BYTES + name + self.value.len()?)
+        Ok(ENTRY_OVERHEAD_BYTES + name_len + self.value.decoded_len()?)
     }
 
     /// Writes the field as a literal that is not added to any table.
-    fn write(&self, out: &mut Vec<u8>) {
+    fn write(&self, output: &mut Vec<u8>) {
         match &self.name {
-            Name::Static(index) => write_integer(0, 4, *index, out),
-            Name::Text(text) => {
-                out.push(0);
-                text.write(out);
+            FieldName::Static(index) => write_integer(0, 4, *index, output),
+            FieldName::StringLiteral(text) => {
+                output.push(0);
+                text.write(output);
             }
         }
-        self.value.write(out);
+        self.value.write(output);
     }
 }
 
-impl Name {
-    fn is_ca(&self) -> bool {
+impl FieldName {
+    fn is_authority(&self) -> bool {
         match self {
-            Name::Static(index) => *index == AUTHORITY_INDEX,
-            Name::Text(text) if text.huffman => decode(&text.bytes).is_some_and(|t| t == AUTHORITY),
-            Name::Text(text) => text.bytes == AUTHORITY,
+            FieldName::Static(index) => *index == AUTHORITY_INDEX,
+            FieldName::StringLiteral(text) if text.is_huffman_coded => {
+                decode_huffman(&text.bytes).is_some_and(|name| name == AUTHORITY)
+            }
+            FieldName::StringLiteral(text) => text.bytes == AUTHORITY,
         }
     }
 }
 
-impl Text {
-    fn read(rest: &mut &[u8]) -> Result<Text, Malformed> {
-        let huffman = rest.first().is_some_and(|first| first & 0x80 != 0);
-        let length = integer(rest, 7)?;
-        let (bytes, after) = rest.split_at_checked(length).ok_or(Malformed)?;
-        *rest = after;
-        Ok(Text { bytes: Bytes::copy_from_slice(bytes), huffman })
+impl StringLiteral {
+    fn read(input: &mut &[u8]) -> Result<StringLiteral, MalformedHeaders> {
+        let is_huffman_coded = input.first().is_some_and(|byte| byte & 0x80 != 0);
+        let length = read_integer(input, 7)?;
+        let (bytes, remainder) = input.split_at_checked(length).ok_or(MalformedHeaders)?;
+        *input = remainder;
+        Ok(StringLiteral { bytes: Bytes::copy_from_slice(bytes), is_huffman_coded })
     }
 
-    fn len(&self) -> Result<usize, Malformed> {
-        match self.huffman {
-            true => decode(&self.bytes).map(|text| text.len()).ok_or(Malformed),
-            false => Ok(self.bytes.len()),
+    fn decoded_len(&self) -> Result<usize, MalformedHeaders> {
+        if self.is_huffman_coded {
+            decode_huffman(&self.bytes).map(|text| text.len()).ok_or(MalformedHeaders)
+        } else {
+            Ok(self.bytes.len())
         }
     }
 
     /// Returns whether h2 accepts the text as `:authority`. h2 parses it with the same type.
-    fn is_host(&self) -> bool {
-        match self.huffman {
-            true => decode(&self.bytes).is_some_and(|text| Authority::try_from(&text[..]).is_ok()),
-            false => Authority::try_from(&self.bytes[..]).is_ok(),
+    fn is_valid_authority(&self) -> bool {
+        if self.is_huffman_coded {
+            decode_huffman(&self.bytes).is_some_and(|text| Authority::try_from(&text[..]).is_ok())
+        } else {
+            Authority::try_from(&self.bytes[..]).is_ok()
         }
     }
 
-    fn write(&self, out: &mut Vec<u8>) {
-        write_integer(if self.huffman { 0x80 } else { 0 }, 7, self.bytes.len(), out);
-        out.extend_from_slice(&self.bytes);
+    fn write(&self, output: &mut Vec<u8>) {
+        write_integer(if self.is_huffman_coded { 0x80 } else { 0 }, 7, self.bytes.len(), output);
+        output.extend_from_slice(&self.bytes);
     }
 }
 
-/// Reads an integer whose first byte has `bits` bits for it (RFC 7541, 5.1).
-fn integer(rest: &mut &[u8], bits: u32) -> Result<usize, Malformed> {
-    let mut next = || {
-        let (first, after) = rest.split_first().ok_or(Malformed)?;
-        *rest = after;
-        Ok(usize::from(*first))
+/// Reads an integer that starts in the low `prefix_bits` bits of the first byte (RFC 7541, 5.1).
+fn read_integer(input: &mut &[u8], prefix_bits: u32) -> Result<usize, MalformedHeaders> {
+    let mut read_byte = || {
+        let (byte, remainder) = input.split_first().ok_or(MalformedHeaders)?;
+        *input = remainder;
+        Ok(usize::from(*byte))
     };
-    let most = (1 << bits) - 1;
-    let mut value = next()? & most;
-    if value < most {
+
+    let prefix_max = (1 << prefix_bits) - 1;
+    let mut value = read_byte()? & prefix_max;
+    if value < prefix_max {
         return Ok(value);
     }
-    // Three more bytes can express more than the length of any block.
+
+    // Three continuation bytes are enough for the length of any header block.
     for shift in [0, 7, 14] {
-        let byte = next()?;
+        let byte = read_byte()?;
         value += (byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Ok(value);
         }
     }
-    Err(Malformed)
+    Err(MalformedHeaders)
 }
 
-fn write_integer(pattern: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
-    let most = (1 << bits) - 1;
-    let low = |value: usize| value.to_le_bytes()[0];
-    if value < most {
-        return out.push(pattern | low(value));
+/// Writes an integer, with `pattern` in the high bits of its first byte (RFC 7541, 5.1).
+fn write_integer(pattern: u8, prefix_bits: u32, value: usize, output: &mut Vec<u8>) {
+    let prefix_max = (1 << prefix_bits) - 1;
+    let low_byte = |value: usize| value.to_le_bytes()[0];
+    if value < prefix_max {
+        output.push(pattern | low_byte(value));
+        return;
     }
-    out.push(pattern | low(most));
-    let mut rest = value - most;
-    while rest >= 0x80 {
-        out.push(low(rest) | 0x80);
-        rest >>= 7;
+
+    output.push(pattern | low_byte(prefix_max));
+    let mut remainder = value - prefix_max;
+    while remainder >= 0x80 {
+        output.push(low_byte(remainder) | 0x80);
+        remainder >>= 7;
     }
-    out.push(low(rest));
+    output.push(low_byte(remainder));
 }
 
-/// Number of codes of each length in bits (RFC 7541, appendix B). Codes of one length are
-/// consecutive, and continue those of the previous length.
-const CODES: [(u32, u32); 21] = [
+/// The Huffman code as `(length in bits, number of codes)` pairs (RFC 7541, appendix B). The code
+/// is canonical: codes of equal length are consecutive, and follow on from the shorter ones.
+const CODE_COUNTS_BY_LENGTH: [(u32, u32); 21] = [
     (5, 10),
     (6, 26),
     (7, 32),
@@ -288,53 +314,59 @@ const CODES: [(u32, u32); 21] = [
     (28, 29),
     (30, 4),
 ];
-/// Symbols with codes of up to 15 bits.
+/// The symbols whose codes have at most 15 bits, in code order.
 const SYMBOLS: &[u8; 95] = b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz\
       &*,;XZ!\"()?'+|#>\0$@[]~^}<`{";
-/// Stands for all other symbols, which do not occur in hosts and header names.
-const OTHER: u8 = b'\\';
+/// Substituted for all other symbols, which never occur in hosts or header names.
+const PLACEHOLDER_SYMBOL: u8 = b'\\';
 
 /// Decodes Huffman-coded text. Returns `None` if it is invalid.
-fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
+fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
     // Undecoded bits, beginning at the highest bit.
     let mut bits = 0_u64;
-    let mut count = 0;
-    let mut rest = bytes.iter();
+    let mut bit_count = 0;
+    let mut input = bytes.iter();
+
     loop {
-        while count <= 32
-            && let Some(byte) = rest.next()
+        while bit_count <= 32
+            && let Some(byte) = input.next()
         {
-            bits |= u64::from(*byte) << (56 - count);
-            count += 8;
+            bits |= u64::from(*byte) << (56 - bit_count);
+            bit_count += 8;
         }
-        let Some((symbol, length)) = symbol(bits).filter(|(_, length)| *length <= count) else {
+
+        let next_symbol = decode_symbol(bits).filter(|(_, code_len)| *code_len <= bit_count);
+        let Some((symbol, code_len)) = next_symbol else {
             // The last byte must be padded with ones.
-            let filling = u64::MAX.checked_shl(64 - count).unwrap_or_default();
-            return (count < 8 && bits == filling).then_some(text);
+            let padding = u64::MAX.checked_shl(64 - bit_count).unwrap_or_default();
+            return (bit_count < 8 && bits == padding).then_some(text);
         };
         text.push(symbol);
-        bits <<= length;
-        count -= length;
+        bits <<= code_len;
+        bit_count -= code_len;
     }
 }
 
 /// Returns the symbol at the highest bits, and the length of its code.
-fn symbol(bits: u64) -> Option<(u8, u32)> {
-    let mut first = 0_u64;
-    let mut before = 0;
-    let mut length_before = 0;
-    for (length, codes) in CODES {
-        first <<= length - length_before;
-        let code = bits >> (64 - length);
-        if code < first + u64::from(codes) {
-            let number = before + usize::try_from(code - first).ok()?;
+fn decode_symbol(bits: u64) -> Option<(u8, u32)> {
+    let mut first_code = 0_u64;
+    let mut shorter_code_count = 0;
+    let mut previous_len = 0;
+
+    for (code_len, code_count) in CODE_COUNTS_BY_LENGTH {
+        first_code <<= code_len - previous_len;
+        let code = bits >> (64 - code_len);
+        if code < first_code + u64::from(code_count) {
+            let symbol_index = shorter_code_count + usize::try_from(code - first_code).ok()?;
             // The last code marks the end of the string and is not a symbol.
-            return (number < 256).then(|| (*SYMBOLS.get(number).unwrap_or(&OTHER), length));
+            return (symbol_index < 256)
+                .then(|| (*SYMBOLS.get(symbol_index).unwrap_or(&PLACEHOLDER_SYMBOL), code_len));
         }
-        first += u64::from(codes);
-        before += codes as usize;
-        length_before = length;
+
+        first_code += u64::from(code_count);
+        shorter_code_count += code_count as usize;
+        previous_len = code_len;
     }
     None
 }
@@ -344,16 +376,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_codes_leave_no_gap() {
-        let capacity: u64 =
-            CODES.iter().map(|(length, codes)| u64::from(*codes) << (30 - length)).sum();
-        assert_eq!(capacity, 1 << 30);
-        assert_eq!(CODES.iter().map(|(_, codes)| codes).sum::<u32>(), 257);
+    fn huffman_table_covers_entire_code_space() {
+        let code_space: u64 = CODE_COUNTS_BY_LENGTH
+            .iter()
+            .map(|(length, count)| u64::from(*count) << (30 - length))
+            .sum();
+        assert_eq!(code_space, 1 << 30);
+        assert_eq!(CODE_COUNTS_BY_LENGTH.iter().map(|(_, count)| count).sum::<u32>(), 257);
     }
 
     #[test]
-    fn strings_of_real_clients_are_decoded() {
-        let coded: [(&[u8], &str); 4] = [
+    fn decode_huffman_handles_etcdctl_and_rfc_samples() {
+        let cases: [(&[u8], &str); 4] = [
             // From etcdctl 3.4.23 and the client of 3.5.0.
             (
                 b"\x9d\x29\xae\xe3\x0c\x04\x4e\xae\x05\xc0\xb8\x6e\x09\x97\x5f\x07",
@@ -369,12 +403,17 @@ mod tests {
                 "foo=ASDJKHQKBZXOQWEOPIUAXQWEOIU; max-age=3600; version=1",
             ),
         ];
-        for (bytes, text) in coded {
-            assert_eq!(decode(bytes).as_deref(), Some(text.as_bytes()), "{text}");
+
+        for (bytes, text) in cases {
+            assert_eq!(decode_huffman(bytes).as_deref(), Some(text.as_bytes()), "{text}");
         }
+    }
+
+    #[test]
+    fn decode_huffman_rejects_invalid_padding() {
         // Padded with more than a byte, with zeros, and with the end-of-string code.
-        for wrong in [&b"\xff"[..], b"\x07\xff", b"\x08", b"\xff\xff\xff\xff"] {
-            assert_eq!(decode(wrong), None, "{wrong:x?}");
+        for bytes in [&b"\xff"[..], b"\x07\xff", b"\x08", b"\xff\xff\xff\xff"] {
+            assert_eq!(decode_huffman(bytes), None, "{bytes:x?}");
         }
     }
 }

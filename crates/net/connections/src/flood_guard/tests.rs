@@ -1,4 +1,4 @@
-//! Tests for what a connection counts, and for the end of its turn.
+//! Tests for header accounting and for the frame limit per poll.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -6,55 +6,65 @@ use std::task::Waker;
 use super::*;
 use crate::admission::AdmissionControl;
 
-fn frame(kind: u8, flags: u8, length: usize) -> Vec<u8> {
-    let [.., high, middle, low] = length.to_be_bytes();
-    let mut frame = vec![high, middle, low, kind, flags, 0, 0, 0, 1];
-    frame.resize(HEADER_BYTES + length, 7);
+fn encode_frame(frame_type: u8, flags: u8, payload_len: usize) -> Vec<u8> {
+    let [.., high, middle, low] = payload_len.to_be_bytes();
+    let mut frame = vec![high, middle, low, frame_type, flags, 0, 0, 0, 1];
+    frame.resize(FRAME_HEADER_BYTES + payload_len, 7);
     frame
 }
 
-fn untrusted() -> Admission {
-    Admission::new(
-        &Arc::new(AdmissionControl::new(Arc::default(), 100, std::time::Duration::ZERO)),
-        "",
-    )
+fn untrusted_admission() -> Admission {
+    let control = AdmissionControl::new(Arc::default(), 100, std::time::Duration::ZERO);
+    Admission::new(&Arc::new(control), "")
 }
 
 #[test]
-fn headers_are_counted_as_they_unpack() {
-    let ticket = untrusted();
-    let mut frames = Frames::new(None);
-    frames.count_frames(&[0; PREFACE_BYTES], &ticket).expect("the preface");
-    let bomb = frame(HEADERS, 4, 2_000);
-    let each = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
-    let fits = (64 << 20) / each;
-    let may_be_read =
-        || ticket.poll_read(&mut Context::from_waker(std::task::Waker::noop())).is_ready();
-    let mut bombs = 0;
-    while may_be_read() {
-        frames.count_frames(&bomb, &ticket).expect("a frame");
-        bombs += 1;
-        assert!(bombs <= fits, "it holds more than all may hold");
+fn untrusted_headers_are_charged_at_decompressed_size() {
+    let admission = untrusted_admission();
+    let mut frame_counter = FrameCounter::new(None);
+    frame_counter.count_frames(&[0; PREFACE_BYTES], &admission).expect("the preface is accepted");
+
+    let headers_frame = encode_frame(HEADERS, 4, 2_000);
+    let bytes_per_frame = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
+    let max_frames = (64 << 20) / bytes_per_frame;
+    let is_readable =
+        || admission.poll_read(&mut Context::from_waker(std::task::Waker::noop())).is_ready();
+
+    let mut frame_count = 0;
+    while is_readable() {
+        frame_counter.count_frames(&headers_frame, &admission).expect("the frame is accepted");
+        frame_count += 1;
+        assert!(frame_count <= max_frames, "the connection exceeded the untrusted account");
     }
-    assert!(bombs > fits / 2);
+    assert!(frame_count > max_frames / 2);
 }
 
 #[test]
-fn a_connection_with_many_frames_of_any_kind_is_read_in_the_next_round() {
-    for each in [frame(HEADERS, 4, 40), frame(PING, 0, 8), frame(3, 0, 4), frame(0xbb, 0, 0)] {
-        let ticket = Rc::new(untrusted());
-        ticket.mark_trusted();
-        let sent = [vec![0; PREFACE_BYTES], each.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
+fn flood_guard_yields_after_frame_limit_for_any_frame_type() {
+    // Type 3 is RST_STREAM, and 0xbb is unassigned.
+    for frame in [
+        encode_frame(HEADERS, 4, 40),
+        encode_frame(PING, 0, 8),
+        encode_frame(3, 0, 4),
+        encode_frame(0xbb, 0, 0),
+    ] {
+        let admission = Rc::new(untrusted_admission());
+        admission.mark_trusted();
+        let input = [vec![0; PREFACE_BYTES], frame.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
         let tick = PollTick::default();
-        let mut guarded = FloodGuard::http2(&sent[..], ticket, tick.clone(), None);
-        let mut reads = |frames: usize| {
-            let mut room = vec![0; frames * each.len()];
+        let mut guard = FloodGuard::http2(&input[..], admission, tick.clone(), None);
+        let mut try_read_frames = |frame_count: usize| {
+            let mut buffer = vec![0; frame_count * frame.len()];
             let mut cx = Context::from_waker(Waker::noop());
-            Pin::new(&mut guarded).poll_read(&mut cx, &mut ReadBuf::new(&mut room)).is_ready()
+            Pin::new(&mut guard).poll_read(&mut cx, &mut ReadBuf::new(&mut buffer)).is_ready()
         };
-        assert!(reads(FRAMES_PER_POLL_MAX / 2) && reads(FRAMES_PER_POLL_MAX));
-        assert!(!reads(1) && !reads(1), "others come first, however often it asks");
+
+        assert!(try_read_frames(FRAMES_PER_POLL_MAX / 2));
+        assert!(try_read_frames(FRAMES_PER_POLL_MAX));
+        assert!(!try_read_frames(1));
+        assert!(!try_read_frames(1), "reads stay pending for the rest of the poll");
+
         tick.begin();
-        assert!(reads(1));
+        assert!(try_read_frames(1));
     }
 }

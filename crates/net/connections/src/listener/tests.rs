@@ -1,4 +1,4 @@
-//! Tests that a listening socket closes with its accept thread.
+//! Tests for binding, sharing and closing listening sockets.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -8,31 +8,38 @@ use mainstay_types::url::Address;
 use super::{Listener, ListenerKind};
 
 #[test]
-fn clients_are_refused_after_the_accept_thread_ends() {
-    let any = Address::Tcp("127.0.0.1:0".to_owned());
-    let listener = Listener::bind(ListenerKind::Client, any, false).expect("a free port");
-    let Address::Tcp(address) = &listener.addr else { panic!("it was bound as one") };
-    let acceptor = listener.acceptor().expect("the first");
-    TcpStream::connect(address).expect("it listens");
-    assert!(listener.acceptor().is_err(), "there is one socket");
-    // The accept thread ends while the server that bound the socket still exists.
+fn dropping_acceptor_closes_listening_socket() {
+    let bind_address = Address::Tcp("127.0.0.1:0".to_owned());
+    let listener =
+        Listener::bind(ListenerKind::Client, bind_address, false).expect("bind a free port");
+    let Address::Tcp(address) = &listener.addr else { panic!("expected a TCP address") };
+
+    let acceptor = listener.acceptor().expect("the socket has not been taken yet");
+    TcpStream::connect(address).expect("the socket is listening");
+    assert!(listener.acceptor().is_err(), "the socket can only be taken once");
+
+    // Simulate the accept thread exiting while the listener still exists.
     drop(acceptor);
-    TcpStream::connect(address).expect_err("nobody would ever answer");
+    TcpStream::connect(address).expect_err("the socket is closed");
 }
 
 #[test]
-fn a_port_is_shared_only_when_both_say_so() {
-    let bind = |address: &str, reuse| {
-        Listener::bind(ListenerKind::Client, Address::Tcp(address.to_owned()), reuse)
+fn port_sharing_requires_reuse_port_on_both_listeners() {
+    let bind = |address: &str, reuse_port| {
+        Listener::bind(ListenerKind::Client, Address::Tcp(address.to_owned()), reuse_port)
     };
-    for any in ["127.0.0.1:0", "0.0.0.0:0"] {
-        let first = bind(any, true).expect("a free port");
-        let Address::Tcp(address) = &first.addr else { panic!("it was bound as one") };
+
+    for bind_address in ["127.0.0.1:0", "0.0.0.0:0"] {
+        let first_listener = bind(bind_address, true).expect("bind a free port");
+        let Address::Tcp(address) = &first_listener.addr else { panic!("expected a TCP address") };
         assert!(bind(address, false).is_err(), "{address}");
-        let second = bind(address, true).expect("the same port");
-        assert_eq!(second.urls(), first.urls());
-        let alone = bind(any, false).expect("a free port");
-        let Address::Tcp(address) = &alone.addr else { panic!("it was bound as one") };
+        let second_listener = bind(address, true).expect("bind the shared port");
+        assert_eq!(second_listener.urls(), first_listener.urls());
+
+        let exclusive_listener = bind(bind_address, false).expect("bind a free port");
+        let Address::Tcp(address) = &exclusive_listener.addr else {
+            panic!("expected a TCP address")
+        };
         assert!(bind(address, true).is_err(), "{address}");
     }
 }
@@ -40,37 +47,46 @@ fn a_port_is_shared_only_when_both_say_so() {
 /// With a queue of 128, the kernel drops the packets of further clients, which then wait for
 /// seconds.
 #[tokio::test(flavor = "current_thread")]
-async fn many_may_connect_before_anybody_is_accepted() {
-    let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("Linux has it");
-    let many = allowed.trim().parse::<usize>().expect("a number").min(300);
+async fn accept_queue_holds_burst_of_connections() {
+    let somaxconn =
+        std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("read somaxconn");
+    let client_count = somaxconn.trim().parse::<usize>().expect("somaxconn is a number").min(300);
     let path = std::env::temp_dir().join(format!("mainstay-queue-{}", std::process::id()));
-    let tcp = || Address::Tcp("127.0.0.1:0".to_owned());
-    let places =
-        [(tcp(), false), (tcp(), true), (Address::Unix(path.display().to_string()), false)];
-    for (place, reuse_port) in places {
-        let listener =
-            Listener::bind(ListenerKind::Client, place, reuse_port).expect("a free address");
-        let connecting = async {
-            let mut tcp = Vec::new();
-            let mut unix = Vec::new();
-            for _ in 0..many {
+    let tcp_address = || Address::Tcp("127.0.0.1:0".to_owned());
+    let cases = [
+        (tcp_address(), false),
+        (tcp_address(), true),
+        (Address::Unix(path.display().to_string()), false),
+    ];
+
+    for (bind_address, reuse_port) in cases {
+        let listener = Listener::bind(ListenerKind::Client, bind_address, reuse_port)
+            .expect("bind a free address");
+        let connect_all = async {
+            let mut tcp_streams = Vec::new();
+            let mut unix_streams = Vec::new();
+            for _ in 0..client_count {
                 match &listener.addr {
                     Address::Tcp(address) => {
-                        tcp.push(tokio::net::TcpStream::connect(address).await?)
+                        tcp_streams.push(tokio::net::TcpStream::connect(address).await?)
                     }
-                    Address::Unix(path) => unix.push(tokio::net::UnixStream::connect(path).await?),
+                    Address::Unix(path) => {
+                        unix_streams.push(tokio::net::UnixStream::connect(path).await?)
+                    }
                 }
             }
             std::io::Result::Ok(())
         };
-        let connected = tokio::time::timeout(Duration::from_secs(60), connecting).await;
-        connected.expect("no packet is lost").expect("the queue is long enough");
+
+        let result = tokio::time::timeout(Duration::from_secs(60), connect_all).await;
+        result.expect("no packet is lost").expect("the queue is long enough");
     }
-    std::fs::remove_file(&path).expect("it was bound");
+
+    std::fs::remove_file(&path).expect("remove the socket file");
 }
 
 #[test]
-fn a_port_without_a_host_stands_for_all_addresses() {
-    let socket = super::bind_tcp(":0", false).expect("a free port");
-    assert!(socket.local_addr().expect("bound").ip().is_unspecified());
+fn bind_tcp_with_empty_host_listens_on_all_addresses() {
+    let socket = super::bind_tcp(":0", false).expect("bind a free port");
+    assert!(socket.local_addr().expect("the socket is bound").ip().is_unspecified());
 }
