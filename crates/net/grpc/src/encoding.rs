@@ -1,4 +1,4 @@
-//! Compressed request messages. Answers are never compressed, which every client accepts.
+//! Decompression of request messages. Responses are never compressed, which every client accepts.
 
 use std::io::Read as _;
 
@@ -8,30 +8,33 @@ use http::{HeaderMap, HeaderValue};
 
 use crate::{Code, Status};
 
-/// How a client may encode the messages of one call.
+/// The compression that a client may apply to the messages of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Encoding=MessageEncoding
 pub enum Encoding {
-    /// As they are.
+    /// No compression.
     #[default]
     Identity,
-    /// In gzip, where a message's flag says so.
+    /// Messages that have the compressed flag set use gzip.
     Gzip,
 }
 
 impl Encoding {
-    /// Reads the header `grpc-encoding`.
+    /// Parses the `grpc-encoding` header.
     ///
     /// # Errors
-    /// `Unimplemented` in grpc-go's words: etcd has gzip and no other compression.
+    /// Returns `Unimplemented`, with grpc-go's message, for any compression other than gzip.
+    /// etcd supports no other algorithm.
+    // RENAME of=from_headers
     pub fn of(headers: &HeaderMap) -> Result<Encoding, Status> {
         match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
             None | Some(b"identity") => Ok(Encoding::Identity),
             Some(b"gzip") => Ok(Encoding::Gzip),
-            Some(other) => {
-                let other = String::from_utf8_lossy(other);
-                let text =
-                    format!("grpc: Decompressor is not installed for grpc-encoding {other:?}");
-                Err(Status::unimplemented(text))
+            Some(name) => {
+                let name = String::from_utf8_lossy(name);
+                let message =
+                    format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
+                Err(Status::unimplemented(message))
             }
         }
     }
@@ -39,37 +42,40 @@ impl Encoding {
     /// Checks the flag in a message's prefix: 1 means compressed.
     ///
     /// # Errors
-    /// `Internal` in grpc-go's words, when the flag is unknown or does not fit the header.
+    /// Returns `Internal`, with grpc-go's message, if the flag is unknown or contradicts the
+    /// `grpc-encoding` header.
     pub(crate) fn check_flag(self, flag: u8) -> Result<(), Status> {
         match (flag, self) {
             (0, _) | (1, Encoding::Gzip) => Ok(()),
             (1, Encoding::Identity) => {
-                let text = "grpc: compressed flag set with identity or empty encoding";
-                Err(Status::internal(text))
+                let message = "grpc: compressed flag set with identity or empty encoding";
+                Err(Status::internal(message))
             }
-            (other, _) => {
-                let text = format!("grpc: received unexpected payload format {other}");
-                Err(Status::internal(text))
+            (unknown_flag, _) => {
+                let message = format!("grpc: received unexpected payload format {unknown_flag}");
+                Err(Status::internal(message))
             }
         }
     }
 }
 
-/// Decompresses a message in gzip. The output never exceeds `max_bytes` by more than one byte,
-/// however small the message is.
+/// Decompresses a gzip message. Stops after `max_bytes + 1` bytes of output, so that a small input
+/// cannot exhaust memory.
 ///
 /// # Errors
-/// `ResourceExhausted` for a message that would be longer, `Internal` for one that is not gzip.
+/// Returns `ResourceExhausted` if the output exceeds `max_bytes`, and `Internal` if the input is
+/// not valid gzip.
 pub(crate) fn decompress(compressed: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     let mut message = Vec::new();
     let mut decoder = MultiGzDecoder::new(compressed).take(max_bytes as u64 + 1);
     decoder.read_to_end(&mut message).map_err(|error| {
         Status::internal(format!("grpc: failed to decompress the received message: {error}"))
     })?;
+
     if message.len() > max_bytes {
-        let text =
+        let error_message =
             format!("grpc: received message after decompression larger than max {max_bytes}");
-        return Err(Status::new(Code::ResourceExhausted, text));
+        return Err(Status::new(Code::ResourceExhausted, error_message));
     }
     Ok(message.into())
 }

@@ -1,19 +1,20 @@
-//! Table of etcd's named errors, with code and exact text.
+//! etcd's named errors, with their gRPC codes and exact messages.
 //!
-//! Clients recognise an error by its text, so the texts here never change (reference:
-//! `rpctypes/error.go` of 3.7.1). Two errors travel with another code than the client's own table
-//! has. This table has the code on the wire.
+//! Clients recognize an error by its message, so the messages must never change (reference:
+//! `rpctypes/error.go` in 3.7.1). Upstream sends two errors with a different code than its client
+//! library lists for them. This table uses the code that appears on the wire.
 
 use crate::status::{Code, Status};
 
 /// One of etcd's named errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdError {
-    /// Name in `rpctypes`, without `ErrGRPC`.
+    /// The name in upstream's `rpctypes` package, without the `ErrGRPC` prefix.
     pub name: &'static str,
-    /// Code on the wire.
+    /// The status code that is sent on the wire.
     pub code: Code,
-    /// Exact text.
+    /// The exact message that clients match on.
+    // RENAME text=message
     pub text: &'static str,
 }
 
@@ -25,8 +26,8 @@ impl EtcdError {
 }
 
 impl From<EtcdError> for Status {
-    fn from(known: EtcdError) -> Status {
-        known.status()
+    fn from(error: EtcdError) -> Status {
+        error.status()
     }
 }
 
@@ -60,7 +61,7 @@ etcd_errors! {
     WATCH_CANCELED WatchCanceled Canceled "etcdserver: watch canceled";
     MEMBER_EXIST MemberExist FailedPrecondition "etcdserver: member ID already exist";
     PEER_URL_EXIST PeerURLExist FailedPrecondition "etcdserver: Peer URLs already exists";
-    // The client's table says FailedPrecondition; on the wire it is Unknown.
+    // `rpctypes` lists FailedPrecondition, but upstream sends Unknown.
     MEMBER_NOT_ENOUGH_STARTED MemberNotEnoughStarted Unknown "etcdserver: re-configuration failed due to not enough started members";
     MEMBER_BAD_URLS MemberBadURLs InvalidArgument "etcdserver: given member URLs are invalid";
     MEMBER_NOT_FOUND MemberNotFound NotFound "etcdserver: member not found";
@@ -69,7 +70,7 @@ etcd_errors! {
     TOO_MANY_LEARNERS TooManyLearners FailedPrecondition "etcdserver: too many learner members in cluster";
     CLUSTER_ID_MISMATCH ClusterIDMismatch FailedPrecondition "etcdserver: cluster ID mismatch";
     REQUEST_TOO_LARGE RequestTooLarge InvalidArgument "etcdserver: request is too large";
-    // The client's table says ResourceExhausted; on the wire it is Unknown.
+    // `rpctypes` lists ResourceExhausted, but upstream sends Unknown.
     TOO_MANY_REQUESTS RequestTooManyRequests Unknown "etcdserver: too many requests";
     ROOT_USER_NOT_EXIST RootUserNotExist FailedPrecondition "etcdserver: root user does not exist";
     ROOT_ROLE_NOT_EXIST RootRoleNotExist FailedPrecondition "etcdserver: root user does not have root role";
@@ -110,13 +111,13 @@ etcd_errors! {
     DEADLINE_EXCEEDED DeadlineExceeded DeadlineExceeded "etcdserver: context deadline exceeded";
 }
 
-/// Returns the named error with this text.
-pub fn by_text(text: &str) -> Option<EtcdError> {
-    ALL.iter().copied().find(|known| known.text == text)
+/// Looks up a named error by its exact message.
+// RENAME by_text=find_by_message
+pub fn by_text(message: &str) -> Option<EtcdError> {
+    ALL.iter().copied().find(|error| error.text == message)
 }
 
-/// Errors of the membership, and the named errors that clients get for them (etcd,
-/// `toGRPCErrorMap`).
+/// Maps internal membership errors to the errors that clients see (etcd's `toGRPCErrorMap`).
 const MEMBERSHIP_ERRORS: &[(&str, EtcdError)] = &[
     ("membership: ID removed", MEMBER_NOT_FOUND),
     ("membership: ID not found", MEMBER_NOT_FOUND),
@@ -126,14 +127,18 @@ const MEMBERSHIP_ERRORS: &[(&str, EtcdError)] = &[
     ("membership: too many learner members in cluster", TOO_MANY_LEARNERS),
 ];
 
-/// Converts an error that has only its text. A text of etcd's gives the named error. Any other text
-/// gives `Unknown` with that text, as etcd sends errors without a mapping.
-pub fn from_text(text: String) -> Status {
-    let inside =
-        || MEMBERSHIP_ERRORS.iter().find(|(inside, _)| *inside == text).map(|(_, known)| *known);
-    by_text(&text)
-        .or_else(inside)
-        .map_or_else(|| Status::new(Code::Unknown, text), EtcdError::status)
+/// Converts an error message to the status of the matching named error. As in etcd, a message
+/// without a match is sent unchanged with the code `Unknown`.
+// RENAME from_text=status_from_message
+pub fn from_text(message: String) -> Status {
+    if let Some(error) = by_text(&message) {
+        return error.status();
+    }
+
+    match MEMBERSHIP_ERRORS.iter().find(|(internal_message, _)| *internal_message == message) {
+        Some((_, error)) => error.status(),
+        None => Status::new(Code::Unknown, message),
+    }
 }
 
 #[cfg(test)]
@@ -141,23 +146,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_and_names_are_unique() {
-        for (n, one) in ALL.iter().enumerate() {
-            for other in &ALL[n + 1..] {
-                assert_ne!(one.text, other.text);
-                assert_ne!(one.name, other.name);
+    fn etcd_error_messages_and_names_are_unique() {
+        for (index, error) in ALL.iter().enumerate() {
+            for other_error in &ALL[index + 1..] {
+                assert_ne!(error.text, other_error.text);
+                assert_ne!(error.name, other_error.name);
             }
         }
         assert_eq!(ALL.len(), 63);
     }
 
     #[test]
-    fn errors_that_travel_as_unknown() {
+    fn too_many_requests_and_not_enough_started_use_code_unknown() {
         assert_eq!(TOO_MANY_REQUESTS.code, Code::Unknown);
         assert_eq!(MEMBER_NOT_ENOUGH_STARTED.code, Code::Unknown);
+    }
+
+    #[test]
+    fn error_message_maps_to_named_error_or_unknown() {
         assert_eq!(from_text("etcdserver: no leader".into()), NO_LEADER.status());
-        let removed = "membership: ID removed".to_owned();
-        assert_eq!(from_text(removed), MEMBER_NOT_FOUND.status());
+        let internal_message = "membership: ID removed".to_owned();
+        assert_eq!(from_text(internal_message), MEMBER_NOT_FOUND.status());
         assert_eq!(from_text("strange".into()), Status::new(Code::Unknown, "strange"));
     }
 }

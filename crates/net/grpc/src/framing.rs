@@ -1,56 +1,63 @@
-//! Framing of messages: each has a prefix with a flag byte and its length (gRPC over HTTP/2).
+//! gRPC message framing: each message is prefixed with a compression flag and its length.
 
 use bytes::{Buf as _, Bytes};
 
 use crate::encoding::{Encoding, decompress};
 use crate::{Code, Status};
 
-/// Length of a prefix: a flag byte and a length of four bytes.
+/// Size of a message prefix: one flag byte and a four-byte, big-endian length.
 pub const PREFIX_BYTES: usize = 5;
 
 /// Returns the prefix of an uncompressed message with `len` bytes.
+// RENAME prefix=encode_prefix
 pub fn prefix(len: usize) -> [u8; PREFIX_BYTES] {
-    // The length always fits, because limits and clients' messages are far shorter.
-    let [a, b, c, d] = u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes();
-    [0, a, b, c, d]
+    // The size limits keep messages far below 4 GiB, so the length always fits.
+    let length_bytes = u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes();
+    let mut bytes = [0; PREFIX_BYTES];
+    bytes[1..].copy_from_slice(&length_bytes);
+    bytes
 }
 
 /// Returns the length of the first message in `bytes`, including its prefix. Returns `None` while
-/// the message is incomplete. The announced length is checked first, so no memory is needed for it.
+/// the message is incomplete. An oversized message is rejected as soon as its prefix has arrived.
 ///
 /// # Errors
-/// The message is longer than `max_bytes`, or its flag does not fit `encoding`. The texts are those
-/// of grpc-go.
+/// Returns `ResourceExhausted` if the message exceeds `max_bytes`, and `Internal` if its flag
+/// contradicts `encoding`. The error messages match grpc-go.
+// RENAME first_message=first_message_len
 pub fn first_message(
     bytes: &[u8],
     encoding: Encoding,
     max_bytes: usize,
 ) -> Result<Option<usize>, Status> {
     let Some((prefix, rest)) = bytes.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-    let [flag, len @ ..] = *prefix;
+    let [flag, length_bytes @ ..] = *prefix;
     encoding.check_flag(flag)?;
-    let len = u32::from_be_bytes(len) as usize;
+
+    let len = u32::from_be_bytes(length_bytes) as usize;
     if len > max_bytes {
-        let text = format!("grpc: received message larger than max ({len} vs. {max_bytes})");
-        return Err(Status::new(Code::ResourceExhausted, text));
+        let error_message =
+            format!("grpc: received message larger than max ({len} vs. {max_bytes})");
+        return Err(Status::new(Code::ResourceExhausted, error_message));
     }
     Ok((rest.len() >= len).then_some(PREFIX_BYTES + len))
 }
 
 /// Returns whether a message that [`first_message`] has accepted is compressed.
-fn is_compressed(framed: &[u8]) -> bool {
-    framed.first() == Some(&1)
+fn is_compressed(framed_message: &[u8]) -> bool {
+    framed_message.first() == Some(&1)
 }
 
-/// Removes the prefix of a message that [`first_message`] has accepted, and decompresses the message
-/// if necessary.
+/// Strips the prefix from a message that [`first_message`] has accepted, and decompresses
+/// the payload if necessary.
 ///
 /// # Errors
-/// The message is not gzip, or longer than `max_bytes` after decompression.
-pub fn message(mut framed: Bytes, max_bytes: usize) -> Result<Bytes, Status> {
-    let is_compressed = is_compressed(&framed);
-    framed.advance(PREFIX_BYTES);
-    if is_compressed { decompress(&framed, max_bytes) } else { Ok(framed) }
+/// Fails if a compressed payload is not valid gzip, or expands beyond `max_bytes`.
+// RENAME message=extract_payload
+pub fn message(mut framed_message: Bytes, max_bytes: usize) -> Result<Bytes, Status> {
+    let is_compressed = is_compressed(&framed_message);
+    framed_message.advance(PREFIX_BYTES);
+    if is_compressed { decompress(&framed_message, max_bytes) } else { Ok(framed_message) }
 }
 
 #[cfg(test)]
@@ -58,25 +65,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_complete_at_their_length() {
+    fn first_message_len_is_none_until_message_is_complete() {
         let message = [&prefix(3)[..], b"one", &prefix(9)].concat();
-        for end in 0..message.len() {
-            let complete = (end >= 8).then_some(8);
+        for received_len in 0..message.len() {
+            let expected_len = (received_len >= 8).then_some(8);
             assert_eq!(
-                first_message(&message[..end], Encoding::Identity, 3),
-                Ok(complete),
-                "{end} bytes"
+                first_message(&message[..received_len], Encoding::Identity, 3),
+                Ok(expected_len),
+                "{received_len} bytes"
             );
         }
     }
 
     #[test]
-    fn compressed_and_long_messages_are_refused() {
-        let code =
-            |bytes: &[u8]| first_message(bytes, Encoding::Identity, 3).expect_err("refused").code;
-        assert_eq!(code(&prefix(4)), Code::ResourceExhausted);
-        assert_eq!(code(&[1, 0, 0, 0, 0]), Code::Internal);
-        assert_eq!(code(&[2, 0, 0, 0, 0]), Code::Internal);
+    fn framing_rejects_oversized_message_and_invalid_flag() {
+        let error_code_for = |bytes: &[u8]| {
+            first_message(bytes, Encoding::Identity, 3).expect_err("invalid prefix").code
+        };
+        assert_eq!(error_code_for(&prefix(4)), Code::ResourceExhausted);
+        assert_eq!(error_code_for(&[1, 0, 0, 0, 0]), Code::Internal);
+        assert_eq!(error_code_for(&[2, 0, 0, 0, 0]), Code::Internal);
         assert_eq!(first_message(&[1, 0, 0, 0, 0], Encoding::Gzip, 3), Ok(Some(PREFIX_BYTES)));
     }
 }

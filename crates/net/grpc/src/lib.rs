@@ -1,9 +1,12 @@
-//! etcd's gRPC API for servers, without a transport: members and the gRPC proxy share it.
+//! The transport-independent parts of serving etcd's gRPC API.
 //!
-//! - [`method`] is the table of all calls, with their access rules.
-//! - [`errors`] is the table of etcd's named errors. A call ends with a [`Status`].
-//! - [`first_message`] and [`prefix`] frame messages, which may be [encoded](Encoding).
-//!   [`trailers`] encodes the result of a call.
+//! Members and the gRPC proxy share this crate. It performs no I/O, and must not know how calls
+//! are executed. Start reading at [`method`].
+//!
+//! - [`method`] lists all gRPC methods with their access rules.
+//! - [`errors`] lists etcd's named errors. A failed call returns a [`Status`].
+//! - [`first_message`] and [`prefix`] frame messages, which may be [compressed](Encoding).
+//! - [`trailers`] encodes the result of a call.
 
 mod encoding;
 pub mod errors;

@@ -1,12 +1,13 @@
-//! Table of all calls, by path.
+//! The table of all gRPC methods.
 //!
-//! Routing, metric labels, the allow list for learners and the tests use this table. A call without
-//! a row does not exist.
+//! Routing, metric labels, the allow list for learners and the tests all use this table. A method
+//! that is not listed here cannot be called.
 
 use mainstay_proto::RPCS;
 
-/// Number of messages in each direction.
+/// Whether a method streams its requests or responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Kind=RpcKind
 pub enum Kind {
     /// One request, one response.
     Unary,
@@ -17,7 +18,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the value of the label `grpc_type`.
+    /// Returns the value of the `grpc_type` metric label.
     pub fn label(self) -> &'static str {
         match self {
             Kind::Unary => "unary",
@@ -27,29 +28,29 @@ impl Kind {
     }
 }
 
-/// A row of the table.
+/// Describes one gRPC method. See [`METHODS`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Method {
-    /// The call.
+    /// Identifies the method in `match` expressions.
     pub rpc: Rpc,
-    /// `/<package>.<Service>/<Method>`.
+    /// The HTTP/2 request path: `/<package>.<Service>/<Method>`.
     pub path: &'static str,
-    /// Number of messages.
+    /// Whether the method is unary or streaming.
     pub kind: Kind,
-    /// Access rule while authentication is on.
+    /// Who may call the method while authentication is enabled.
     pub access: AccessLevel,
 }
 
-/// Access rule of a call, checked before the content of the request.
+/// Who may call a method. This is checked before the request's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessLevel {
-    /// Every client, without authentication.
+    /// Any client, without authentication.
     Public,
-    /// Every client. But if the client sends a token, the token must be valid.
+    /// Any client, but a token must be valid if one is sent.
     OptionalToken,
-    /// Every client. Each message is authorized on its own, and refused on its own.
+    /// Any client, but each message is authorized or rejected individually.
     PerMessage,
-    /// Every authenticated user.
+    /// Any authenticated user.
     User,
     /// Authenticated users with permission for the keys or names in the request.
     Keys,
@@ -60,35 +61,37 @@ pub enum AccessLevel {
 impl Method {
     /// Returns `<package>.<Service>`.
     pub fn service(&self) -> &'static str {
-        split(self.path).0
+        let (service, _) = split_path(self.path);
+        service
     }
 
-    /// Returns whether the call reports about one member.
+    /// Returns whether the method belongs to the Insight service, which reports on one member.
     pub fn is_insight(&self) -> bool {
         self.path.starts_with("/mainstaypb.Insight/")
     }
 
     /// Returns the name of the method.
     pub fn name(&self) -> &'static str {
-        split(self.path).1
+        let (_, name) = split_path(self.path);
+        name
     }
 }
 
-fn split(path: &'static str) -> (&'static str, &'static str) {
+fn split_path(path: &'static str) -> (&'static str, &'static str) {
     path[1..].rsplit_once('/').expect("every path of the table is /service/method")
 }
 
 macro_rules! methods {
     ($($rpc:ident $kind:ident $rule:ident $path:literal;)*) => {
-        /// Every served call. The value is also the index in [`METHODS`].
+        /// Identifies a gRPC method. The discriminant is its index in [`METHODS`].
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[expect(missing_docs, reason = "the names are etcd's own, in the table below")]
+        #[expect(missing_docs, reason = "the variants are named after the gRPC methods")]
         pub enum Rpc { $($rpc),* }
 
-        /// The paths of the table.
+        /// The paths of all methods, for the compile-time check against the `.proto` files.
         const PATHS: &[&str] = &[$($path),*];
 
-        /// The table, in the order of [`Rpc`].
+        /// All methods, in the order of [`Rpc`].
         pub static METHODS: &[Method] = &[
             $(Method { rpc: Rpc::$rpc, path: $path, kind: Kind::$kind, access: AccessLevel::$rule }),*
         ];
@@ -160,50 +163,53 @@ methods! {
     ChangeSettings Unary Root "/mainstaypb.Insight/ChangeSettings";
 }
 
-// A new call in the `.proto` files does not compile until it has a row with an access rule here.
+// Fails the build if a method is added to the `.proto` files without an access rule in this table.
 const _: () = {
-    let mut n = 0;
-    while n < RPCS.len() {
-        let known = holds(PATHS, RPCS[n]);
-        assert!(known, "a call of the .proto files has no row in the table");
-        n += 1;
+    let mut index = 0;
+    while index < RPCS.len() {
+        assert!(contains_path(PATHS, RPCS[index]), "a .proto method is missing from METHODS");
+        index += 1;
     }
-    let mut n = 0;
-    while n < PATHS.len() {
-        assert!(holds(RPCS, PATHS[n]), "a row of the table is no call of the .proto files");
-        n += 1;
+
+    let mut index = 0;
+    while index < PATHS.len() {
+        assert!(
+            contains_path(RPCS, PATHS[index]),
+            "METHODS lists a method that no .proto file has"
+        );
+        index += 1;
     }
 };
 
-const fn holds(list: &[&str], wanted: &str) -> bool {
-    let mut n = 0;
-    while n < list.len() {
-        if same(list[n].as_bytes(), wanted.as_bytes()) {
+const fn contains_path(paths: &[&str], path: &str) -> bool {
+    let mut index = 0;
+    while index < paths.len() {
+        if bytes_equal(paths[index].as_bytes(), path.as_bytes()) {
             return true;
         }
-        n += 1;
+        index += 1;
     }
     false
 }
 
-const fn same(one: &[u8], other: &[u8]) -> bool {
-    let mut n = 0;
-    while n < one.len() && n < other.len() && one[n] == other[n] {
-        n += 1;
+const fn bytes_equal(lhs: &[u8], rhs: &[u8]) -> bool {
+    let mut index = 0;
+    while index < lhs.len() && index < rhs.len() && lhs[index] == rhs[index] {
+        index += 1;
     }
-    n == one.len() && n == other.len()
+    index == lhs.len() && index == rhs.len()
 }
 
 impl Rpc {
-    /// Returns the row of this call.
+    /// Returns this method's entry in [`METHODS`].
     pub fn method(self) -> &'static Method {
         &METHODS[self as usize]
     }
 }
 
-/// A path that names no call, in the words of gRPC for Go.
+/// The error for a path that matches no method. The messages match grpc-go.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
 pub enum UnknownPath {
     #[error("malformed method name: {0:?}")]
     Malformed(String),
@@ -213,28 +219,31 @@ pub enum UnknownPath {
     Service(String),
 }
 
-/// Returns the row for a path.
+/// Looks up the method for a request path.
 ///
 /// # Errors
-/// The text of the `Unimplemented` status, in grpc-go's words.
+/// Fails if no method has exactly this path. The error provides the message for an `Unimplemented`
+/// status.
 pub fn route(path: &str) -> Result<&'static Method, UnknownPath> {
-    // Range and Put are nearly all of the traffic.
-    for hot in [Rpc::Range, Rpc::Put] {
-        if path == hot.method().path {
-            return Ok(hot.method());
+    // Range and Put make up nearly all traffic, so check them first.
+    for rpc in [Rpc::Range, Rpc::Put] {
+        if path == rpc.method().path {
+            return Ok(rpc.method());
         }
     }
     if let Some(method) = METHODS.iter().find(|method| method.path == path) {
         return Ok(method);
     }
-    // Paths without a leading slash are refused first. Such a path could slip past a check that
+
+    // A path without a leading slash must be rejected, because it could bypass a check that
     // compares whole paths (CVE-2026-33186).
-    let Some(rest) = path.strip_prefix('/') else {
+    let Some(relative_path) = path.strip_prefix('/') else {
         return Err(UnknownPath::Malformed(path.to_owned()));
     };
-    let Some((service, name)) = rest.rsplit_once('/') else {
+    let Some((service, name)) = relative_path.rsplit_once('/') else {
         return Err(UnknownPath::Malformed(path.to_owned()));
     };
+
     if METHODS.iter().any(|method| method.service() == service) {
         Err(UnknownPath::Method { name: name.to_owned(), service: service.to_owned() })
     } else {
@@ -247,32 +256,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_in_the_order_of_its_enum() {
-        for (n, method) in METHODS.iter().enumerate() {
-            assert_eq!(method.rpc as usize, n);
+    fn methods_table_matches_rpc_order_and_routes_every_path() {
+        for (index, method) in METHODS.iter().enumerate() {
+            assert_eq!(method.rpc as usize, index);
             assert_eq!(route(method.path), Ok(method));
             assert_eq!(format!("/{}/{}", method.service(), method.name()), method.path);
         }
     }
 
     #[test]
-    fn paths_that_are_almost_right_are_refused() {
-        let refused = |path: &str| route(path).expect_err("refused").to_string();
+    fn route_rejects_malformed_and_unknown_paths() {
+        let route_error = |path: &str| route(path).expect_err("invalid path").to_string();
         assert_eq!(
-            refused("/etcdserverpb.KV/Nope"),
+            route_error("/etcdserverpb.KV/Nope"),
             "unknown method Nope for service etcdserverpb.KV"
         );
-        assert_eq!(refused("/nope.KV/Range"), "unknown service nope.KV");
+        assert_eq!(route_error("/nope.KV/Range"), "unknown service nope.KV");
         assert_eq!(
-            refused("etcdserverpb.KV/Range"),
+            route_error("etcdserverpb.KV/Range"),
             "malformed method name: \"etcdserverpb.KV/Range\""
         );
-        assert_eq!(refused("//etcdserverpb.KV/Range"), "unknown service /etcdserverpb.KV");
-        assert_eq!(refused("/etcdserverpb.KV/Range/"), "unknown service etcdserverpb.KV/Range");
-        assert_eq!(refused("/etcdserverpb.kv/range"), "unknown service etcdserverpb.kv");
-        assert_eq!(refused("/"), "malformed method name: \"/\"");
+        assert_eq!(route_error("//etcdserverpb.KV/Range"), "unknown service /etcdserverpb.KV");
+        assert_eq!(route_error("/etcdserverpb.KV/Range/"), "unknown service etcdserverpb.KV/Range");
+        assert_eq!(route_error("/etcdserverpb.kv/range"), "unknown service etcdserverpb.kv");
+        assert_eq!(route_error("/"), "malformed method name: \"/\"");
         assert_eq!(
-            refused("/etcdserverpb.KV%2FRange"),
+            route_error("/etcdserverpb.KV%2FRange"),
             "malformed method name: \"/etcdserverpb.KV%2FRange\""
         );
     }

@@ -1,4 +1,4 @@
-//! Result of a call: a gRPC code and a text.
+//! gRPC status codes, and the status of a failed call.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,7 +11,7 @@ pub enum Code {
     Ok = 0,
     /// The caller or the server has cancelled the call.
     Canceled = 1,
-    /// An error without a better code.
+    /// An error for which no more specific code applies.
     Unknown = 2,
     /// The request is invalid, regardless of the state.
     InvalidArgument = 3,
@@ -21,13 +21,13 @@ pub enum Code {
     NotFound = 5,
     /// The object already exists.
     AlreadyExists = 6,
-    /// The caller has no permission.
+    /// The caller lacks permission for the operation.
     PermissionDenied = 7,
-    /// A limit is reached.
+    /// A quota or resource limit was exceeded.
     ResourceExhausted = 8,
-    /// The state does not allow it.
+    /// The system is not in the state that the operation requires.
     FailedPrecondition = 9,
-    /// The call was aborted in favour of another call.
+    /// The call was aborted because of a conflict with another call.
     Aborted = 10,
     /// The value is outside the valid range.
     OutOfRange = 11,
@@ -44,7 +44,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// All codes in wire order.
+    /// All codes, in numeric order.
     pub const ALL: [Code; 17] = [
         Code::Ok,
         Code::Canceled,
@@ -65,7 +65,7 @@ impl Code {
         Code::Unauthenticated,
     ];
 
-    /// Returns the name as Go prints it, which metrics and cancel reasons contain.
+    /// Returns the name as Go prints it, for use in metrics and watch cancel reasons.
     pub fn name(self) -> &'static str {
         match self {
             Code::Ok => "OK",
@@ -89,12 +89,12 @@ impl Code {
     }
 
     /// Returns the number for the `grpc-status` trailer.
-    pub(crate) fn digits(self) -> &'static str {
-        const DIGITS: [&str; 17] = [
+    pub(crate) fn as_decimal_str(self) -> &'static str {
+        const DECIMAL_CODES: [&str; 17] = [
             "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15",
             "16",
         ];
-        DIGITS[self as usize]
+        DECIMAL_CODES[self as usize]
     }
 }
 
@@ -103,34 +103,34 @@ impl Code {
 pub struct Status {
     /// The code, never [`Code::Ok`].
     pub code: Code,
-    /// The text. Clients compare it byte for byte.
+    /// The error message, which clients compare byte for byte.
     pub message: Cow<'static, str>,
 }
 
 impl Status {
-    /// Makes a status.
+    /// Creates an error status. `code` must not be [`Code::Ok`].
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Status {
         Status { code, message: message.into() }
     }
 
-    /// Makes a status for a missing or unimplemented method.
+    /// Creates a status for a missing or unimplemented method.
     pub fn unimplemented(message: impl Into<Cow<'static, str>>) -> Status {
         Status::new(Code::Unimplemented, message)
     }
 
-    /// Makes a status for an invalid frame or message.
+    /// Creates a status for an invalid frame or message.
     pub fn internal(message: impl Into<Cow<'static, str>>) -> Status {
         Status::new(Code::Internal, message)
     }
 
-    /// Makes the status for a passed deadline, with the text of Go's `context` package.
+    /// Creates the status for an expired deadline, with the message from Go's `context` package.
     pub fn deadline_exceeded() -> Status {
         Status::new(Code::DeadlineExceeded, "context deadline exceeded")
     }
 }
 
 impl fmt::Display for Status {
-    /// Formats the status like Go's `status.Error`. Cancel reasons of watchers contain this text.
+    /// Formats the status like Go's `status.Error`, as it appears in watch cancel reasons.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rpc error: code = {} desc = {}", self.code.name(), self.message)
     }
