@@ -1,8 +1,10 @@
-//! The [memory] budget, and the limits that can turn a client away, in one table.
+//! The [memory] budget, and the table of all limits that can cause a client to be rejected.
 //!
-//! The table defines the names in the flag `--limits`, the values of the label `reason` of
-//! `mainstay_refusals_total`, and the log line of a refusal. `docs/limits.md` explains each row.
-//! Values and counters belong to the process. A program sets the values once, before it serves.
+//! Start reading at [`Limit`]. Its table defines the names for the `--limits` flag, the `reason`
+//! labels of `mainstay_refusals_total`, and what is logged on a rejection. `docs/limits.md`
+//! explains each limit. Values and counters are process-wide, and the values are set at startup.
+//!
+//! The crate only does the accounting. It must not know about sockets, protocols or services.
 
 pub mod memory;
 
@@ -13,20 +15,22 @@ use std::time::{Duration, Instant};
 use mainstay_types::limits;
 use parking_lot::Mutex;
 
-/// Name of the counter of refusals, with the label `reason`.
+/// Name of the metric that counts rejections, labeled by `reason`.
+// RENAME METRIC=REFUSALS_METRIC
 pub const METRIC: &str = "mainstay_refusals_total";
 /// Help text of [`METRIC`].
+// RENAME METRIC_HELP=REFUSALS_METRIC_HELP
 pub const METRIC_HELP: &str =
     "Total number of calls and connections terminated by a limit, by its name in --limits.";
 
-/// Shortest time between two log lines about one limit.
+/// Minimum interval between log messages about the same limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Largest value of a limit. Sums of a few values cannot overflow.
+/// Maximum value of any limit, low enough that adding a few values cannot overflow.
 const VALUE_MAX: u64 = 1 << 40;
 
-macro_rules! table {
-    ($($limit:ident $name:literal $lowest:expr, $default:expr, $effect:literal;)*) => {
-        /// A limit that can turn a client away.
+macro_rules! define_limits {
+    ($($limit:ident $name:literal $minimum:expr, $default:expr, $effect:literal;)*) => {
+        /// A configurable limit that can cause a client to be rejected.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Limit {
             $(#[doc = concat!("`", $name, "`: ", $effect, ".")] $limit,)*
@@ -37,19 +41,19 @@ macro_rules! table {
             pub const ALL: &[Limit] = &[$(Limit::$limit),*];
         }
 
-        static ROWS: [Row; Limit::ALL.len()] = [$(Row {
+        static LIMIT_STATES: [LimitState; Limit::ALL.len()] = [$(LimitState {
             name: $name,
             effect: $effect,
-            lowest: $lowest,
+            minimum: $minimum,
             value: AtomicU64::new($default as u64),
             refusals: AtomicU64::new(0),
-            logged_at: Mutex::new(None),
+            last_logged_at: Mutex::new(None),
         }),*];
     };
 }
 
-// Each row has a name, the lowest value, the default, and what happens at the limit.
-table! {
+// Columns: variant, name, minimum value, default value, and the effect of reaching the limit.
+define_limits! {
     Memory "memory-bytes" 32 << 20, 0,
         "refused a call that cannot wait for memory, or closed an untrusted connection for a new one";
     StallSeconds "stall-seconds" 1, limits::STALL_SECONDS_MAX,
@@ -73,89 +77,98 @@ table! {
         "aborted a snapshot that arrived too slowly";
 }
 
-struct Row {
+struct LimitState {
     name: &'static str,
     effect: &'static str,
-    lowest: u64,
+    minimum: u64,
     value: AtomicU64,
     refusals: AtomicU64,
-    logged_at: Mutex<Option<Instant>>,
+    last_logged_at: Mutex<Option<Instant>>,
 }
 
 impl Limit {
-    fn row(self) -> &'static Row {
-        &ROWS[self as usize]
+    fn state(self) -> &'static LimitState {
+        &LIMIT_STATES[self as usize]
     }
 
-    /// Returns the name in the flag, the metric and the log.
+    /// Returns the name used in the `--limits` flag, in metrics and in logs.
     pub fn name(self) -> &'static str {
-        self.row().name
+        self.state().name
     }
 
-    /// Returns the value.
+    /// Returns the current value, in the unit that the limit's name indicates.
     pub fn get(self) -> u64 {
-        self.row().value.load(Ordering::Relaxed)
+        self.state().value.load(Ordering::Relaxed)
     }
 
     /// Sets the value for the whole process.
     pub fn set(self, value: u64) {
-        self.row().value.store(value, Ordering::Relaxed);
+        self.state().value.store(value, Ordering::Relaxed);
     }
 
     /// Returns the value as a length or a count.
+    // RENAME size=as_usize
     pub fn size(self) -> usize {
         usize::try_from(self.get()).unwrap_or(usize::MAX)
     }
 
-    /// Returns the value of a limit in seconds.
+    /// Returns the value as a duration, for limits that are measured in seconds.
+    // RENAME time=as_duration
     pub fn time(self) -> Duration {
         Duration::from_secs(self.get().min(u32::MAX.into()))
     }
 
-    /// Returns the number of refusals since the start of the process.
+    /// Returns how many times this limit has rejected a client since the process started.
     pub fn refusals(self) -> u64 {
-        self.row().refusals.load(Ordering::Relaxed)
+        self.state().refusals.load(Ordering::Relaxed)
     }
 
-    /// Counts a refusal, and logs at most one in ten seconds. `client` is the remote address, or
-    /// empty if the caller does not know it.
-    pub fn refuse(self, client: &str) {
-        let row = self.row();
-        let total = row.refusals.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut logged_at = row.logged_at.lock();
-        if logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
+    /// Counts a rejection, and logs it at most once every ten seconds per limit. `remote_addr`
+    /// is the client's address, or empty if it is unknown.
+    // RENAME refuse=record_refusal
+    pub fn refuse(self, remote_addr: &str) {
+        let state = self.state();
+        let total = state.refusals.fetch_add(1, Ordering::Relaxed) + 1;
+
+        let mut last_logged_at = state.last_logged_at.lock();
+        if last_logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
             return;
         }
-        *logged_at = Some(Instant::now());
-        drop(logged_at);
+        *last_logged_at = Some(Instant::now());
+        drop(last_logged_at);
+
         tracing::warn!(
-            reason = row.name,
-            effect = row.effect,
-            "remote-addr" = Some(client).filter(|client| !client.is_empty()),
+            reason = state.name,
+            effect = state.effect,
+            "remote-addr" = Some(remote_addr).filter(|remote_addr| !remote_addr.is_empty()),
             total,
-            flag = format!("--limits={}={}", row.name, self.get()),
+            flag = format!("--limits={}={}", state.name, self.get()),
             "a client was rejected by a limit"
         );
     }
 }
 
-/// The value of `--limits`: `NAME=NUMBER`, with commas between. A number may end in `KiB`, `MiB` or
-/// `GiB`.
+/// The parsed `--limits` flag: a comma-separated list of `NAME=NUMBER`. A number may have the
+/// suffix `KiB`, `MiB` or `GiB`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Overrides=LimitOverrides
 pub struct Overrides(Vec<(Limit, u64)>);
 
-/// Reasons why the value of `--limits` cannot be used.
+/// An error from parsing the `--limits` flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME OverrideError=LimitOverrideError
 pub enum OverrideError {
     /// No limit has this name.
-    #[error("unknown limit {0:?}; the limits are {names}", names = names())]
+    #[error("unknown limit {0:?}; the limits are {names}", names = format_limit_names())]
+    // RENAME Name=UnknownName
     Name(String),
     /// The number is missing or out of range.
-    #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.row().lowest)]
+    #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.state().minimum)]
+    // RENAME Value=InvalidValue
     Value(Limit),
 }
 
-fn names() -> String {
+fn format_limit_names() -> String {
     Limit::ALL.iter().map(|limit| limit.name()).collect::<Vec<_>>().join(", ")
 }
 
@@ -164,18 +177,25 @@ impl FromStr for Overrides {
 
     fn from_str(text: &str) -> Result<Overrides, OverrideError> {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-        let parse = |item: &str| {
-            let (name, value) = item.split_once('=').unwrap_or((item, ""));
-            let limit = Limit::ALL.iter().find(|limit| limit.name() == name);
-            let limit = *limit.ok_or_else(|| OverrideError::Name(name.to_owned()))?;
-            let value = number(value).filter(|n| (limit.row().lowest..=VALUE_MAX).contains(n));
-            Ok((limit, value.ok_or(OverrideError::Value(limit))?))
-        };
-        items.map(parse).collect::<Result<_, _>>().map(Overrides)
+        items.map(parse_override).collect::<Result<_, _>>().map(Overrides)
     }
 }
 
-fn number(text: &str) -> Option<u64> {
+/// Parses one `NAME=NUMBER` item.
+fn parse_override(item: &str) -> Result<(Limit, u64), OverrideError> {
+    let (name, value_text) = item.split_once('=').unwrap_or((item, ""));
+    let Some(&limit) = Limit::ALL.iter().find(|limit| limit.name() == name) else {
+        return Err(OverrideError::Name(name.to_owned()));
+    };
+
+    let valid_range = limit.state().minimum..=VALUE_MAX;
+    match parse_number_with_unit(value_text) {
+        Some(value) if valid_range.contains(&value) => Ok((limit, value)),
+        _ => Err(OverrideError::Value(limit)),
+    }
+}
+
+fn parse_number_with_unit(text: &str) -> Option<u64> {
     let units = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("", 0)];
     let (digits, shift) =
         units.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)))?;
@@ -183,14 +203,16 @@ fn number(text: &str) -> Option<u64> {
 }
 
 impl Overrides {
-    /// Returns the value given for `limit`.
+    /// Returns the override for `limit`. If there are several, the last one wins.
     pub fn get(&self, limit: Limit) -> Option<u64> {
-        self.0.iter().rfind(|(given, _)| *given == limit).map(|(_, value)| *value)
+        self.0.iter().rfind(|(candidate, _)| *candidate == limit).map(|(_, value)| *value)
     }
 
     /// Sets the values for the whole process.
     pub fn apply(&self) {
-        self.0.iter().for_each(|(limit, value)| limit.set(*value));
+        for (limit, value) in &self.0 {
+            limit.set(*value);
+        }
     }
 }
 
@@ -199,27 +221,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flag_takes_names_and_numbers() {
-        let parsed = "header-bytes=1MiB, stall-seconds=9".parse();
-        let wanted = vec![(Limit::HeaderBytes, 1 << 20), (Limit::StallSeconds, 9)];
-        assert_eq!(parsed, Ok(Overrides(wanted)));
+    fn limits_flag_parses_names_and_values_with_units() {
+        let result = "header-bytes=1MiB, stall-seconds=9".parse();
+        let expected = vec![(Limit::HeaderBytes, 1 << 20), (Limit::StallSeconds, 9)];
+        assert_eq!(result, Ok(Overrides(expected)));
         assert_eq!("".parse(), Ok(Overrides::default()));
-        for wrong in ["", "=", "=1", "=-1", "=1MB", "=99999999999GiB"] {
-            let parsed = format!("header-bytes{wrong}").parse::<Overrides>();
-            assert_eq!(parsed, Err(OverrideError::Value(Limit::HeaderBytes)), "{wrong}");
+    }
+
+    #[test]
+    fn limits_flag_rejects_invalid_value_and_unknown_name() {
+        for suffix in ["", "=", "=1", "=-1", "=1MB", "=99999999999GiB"] {
+            let result = format!("header-bytes{suffix}").parse::<Overrides>();
+            assert_eq!(result, Err(OverrideError::Value(Limit::HeaderBytes)), "{suffix}");
         }
-        let unknown = "headers=1".parse::<Overrides>().expect_err("no such limit");
-        assert!(unknown.to_string().contains("header-bytes"), "{unknown}");
+
+        let error = "headers=1".parse::<Overrides>().expect_err("no such limit");
+        assert!(error.to_string().contains("header-bytes"), "{error}");
     }
 
     #[test]
     fn each_limit_is_documented_with_its_default() {
-        let page = include_str!("../../../../docs/limits.md");
+        let document = include_str!("../../../../docs/limits.md");
         for limit in Limit::ALL {
-            let start = format!("| `{}` | ", limit.name());
-            let row = page.lines().find_map(|line| line.strip_prefix(&start));
-            let default = row.and_then(|row| number(row.split(' ').next()?));
-            assert_eq!(default, Some(limit.get()), "{}", limit.name());
+            let row_prefix = format!("| `{}` | ", limit.name());
+            let table_row = document.lines().find_map(|line| line.strip_prefix(&row_prefix));
+            let documented_default = table_row
+                .and_then(|table_row| parse_number_with_unit(table_row.split(' ').next()?));
+            assert_eq!(documented_default, Some(limit.get()), "{}", limit.name());
         }
     }
 }

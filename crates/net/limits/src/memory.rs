@@ -1,8 +1,9 @@
-//! The memory budget: accounts, reservations, a fair queue, and the rule for stalled clients.
+//! The memory budget: accounts, reservations, fair queueing and stall detection.
 //!
-//! A [`Client`] reserves bytes in an [`Account`] before it uses them, and the [`Reservation`] is
-//! dropped with those bytes. A reservation that fits at once takes no lock. The module has no clock
-//! and no thread. `docs/design/memory.md` has the reasons, and why waiting cannot deadlock.
+//! A [`Client`] reserves bytes in an [`Account`] before it allocates them, and drops the
+//! [`Reservation`] when it frees them. A reservation that fits immediately takes no lock. The
+//! module uses no clock and no thread. `docs/design/memory.md` explains the design, including why
+//! waiting cannot deadlock.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -19,27 +20,28 @@ use tokio::sync::oneshot;
 
 use crate::Limit;
 
-/// Calls of [`Client::is_stalled`] in `stall-seconds`.
+/// How many times to call [`Client::is_stalled`] per `stall-seconds` period.
 pub const STALL_TICKS: u32 = 10;
-/// Factor by which a client has longer to read than to send. The kernel makes room in a socket in
-/// steps of up to a few megabytes.
-const READ_PATIENCE: u32 = 6;
-const ACCOUNTS: usize = Account::ALL.len();
+/// How much longer a client may take to read than to send. The kernel frees socket buffer space
+/// in steps of up to a few megabytes, so a reader's progress is only visible occasionally.
+const READ_TIMEOUT_FACTOR: u32 = 6;
+const ACCOUNT_COUNT: usize = Account::ALL.len();
 
-/// A purpose of memory.
+/// A category of memory use with its own share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Account=MemoryAccount
 pub enum Account {
-    /// The key index, leases and users. They never wait, and reduce the memory for clients.
+    /// The key index, leases and users. These never wait, but leave less memory for clients.
     Index,
-    /// Incomplete messages of other members, which no client can take memory from.
+    /// Partially received messages from peers. Clients cannot use this memory.
     Replication,
     /// Open connections.
     Connections,
-    /// Open calls and watchers, with their small messages. They are refused and never wait.
+    /// Open calls and watchers, including their small messages. Rejected rather than queued.
     Calls,
-    /// Data of clients without credentials.
+    /// Data received from clients that have not presented credentials.
     Untrusted,
-    /// Large requests, from their first byte until they are answered.
+    /// Large requests, from their first byte until they have been handled.
     Requests,
     /// Large responses, from before they are built until the client has read them.
     Responses,
@@ -52,354 +54,478 @@ impl Account {
         [Index, Replication, Connections, Calls, Untrusted, Requests, Responses]
     };
 
-    /// Returns the name in metrics and errors.
+    /// Returns the name used in metrics and error messages.
     pub fn name(self) -> &'static str {
-        ["index", "replication", "connections", "calls", "untrusted", "requests", "responses"]
-            [self as usize]
+        match self {
+            Account::Index => "index",
+            Account::Replication => "replication",
+            Account::Connections => "connections",
+            Account::Calls => "calls",
+            Account::Untrusted => "untrusted",
+            Account::Requests => "requests",
+            Account::Responses => "responses",
+        }
     }
 }
 
-/// A reservation is larger than its account can ever grant.
+/// The error for a reservation that exceeds the maximum that its account can currently grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "mainstay: the call needs {} of memory, and the limit of {} (--limits=memory-bytes) leaves {} \
      for one call at the moment: request less data per call, or raise the limit",
-    format_bytes(*.bytes as u64), format_bytes(*.limit as u64), format_bytes(*.largest as u64)
+    format_bytes(*.bytes as u64), format_bytes(*.limit as u64), format_bytes(*.max_bytes as u64)
 )]
+// RENAME TooLarge=ReservationTooLarge
 pub struct TooLarge {
     bytes: usize,
     limit: usize,
-    largest: usize,
+    max_bytes: usize,
 }
 
-/// The memory of a process.
+/// Divides the memory limit of a process among accounts and clients.
 #[derive(Debug)]
+// RENAME Budget=MemoryBudget
 pub struct Budget {
     limit: usize,
     /// The part of the limit for the index and for clients.
-    shared: usize,
-    used: [AtomicUsize; ACCOUNTS],
-    /// The lengths of the queues.
-    waiting: [AtomicUsize; ACCOUNTS],
-    queues: Mutex<[Queue; ACCOUNTS]>,
-    /// All clients, by their address in memory.
+    shared_bytes: usize,
+    used_bytes: [AtomicUsize; ACCOUNT_COUNT],
+    /// The length of each queue, readable without locking `queues`.
+    queue_lengths: [AtomicUsize; ACCOUNT_COUNT],
+    queues: Mutex<[FairQueue; ACCOUNT_COUNT]>,
+    /// All live clients, keyed by the address of their state.
     clients: Mutex<BTreeMap<usize, Weak<ClientState>>>,
 }
 
-/// Self-clocked fair queueing (Golestani, 1994): clients take turns by bytes, and the reservations
-/// of one client are granted in their order.
+/// Self-clocked fair queueing (Golestani, 1994): waiting clients receive equal shares of bytes, and
+/// each client's reservations are granted in order.
 #[derive(Debug, Default)]
-struct Queue {
-    waiters: BTreeMap<Place, Waiter>,
+struct FairQueue {
+    waiters: BTreeMap<QueuePosition, Waiter>,
     /// The finish tag of the last grant.
-    now: usize,
-    arrivals: usize,
+    virtual_time: usize,
+    arrival_count: usize,
 }
 
-/// A finish tag, and the number of the arrival.
-type Place = (usize, usize);
-type Grant = Result<Reservation, TooLarge>;
+/// The sort key of a waiter. The field order matters: arrival only breaks ties.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    /// The virtual time, measured in bytes, at which the waiter is due to be served.
+    finish_tag: usize,
+    arrival_number: usize,
+}
+
+type GrantResult = Result<Reservation, TooLarge>;
 
 #[derive(Debug)]
-struct Waiter(Client, usize, oneshot::Sender<Grant>);
+struct Waiter {
+    client: Client,
+    bytes: usize,
+    sender: oneshot::Sender<GrantResult>,
+}
 
 impl Default for Budget {
-    /// Returns the budget of a large machine.
+    /// Returns a budget with a generous limit of 16 GiB.
     fn default() -> Budget {
         Budget::new(16 << 30)
     }
 }
 
 impl Budget {
-    /// Makes the budget for a process that may use `limit` bytes. Three eighths of them are left to
-    /// replication, the queues of the member and the allocator.
+    /// Creates the budget for a process that may use `limit` bytes. Three eighths of the limit
+    /// are set aside for replication, the member's queues and allocator overhead.
     pub fn new(limit: usize) -> Budget {
-        Budget::sharing(limit, (limit / 8 * 5).saturating_sub(MEMORY_BASE_BYTES).max(limit / 4))
+        let shared_bytes = (limit / 8 * 5).saturating_sub(MEMORY_BASE_BYTES).max(limit / 4);
+        Budget::sharing(limit, shared_bytes)
     }
 
-    /// Makes a budget in which the index and clients share `shared` bytes.
-    pub fn sharing(limit: usize, shared: usize) -> Budget {
-        let (used, waiting, queues, clients) = Default::default();
-        Budget { limit, shared, used, waiting, queues, clients }
+    /// Creates a budget in which the index and clients together may use `shared_bytes`.
+    // RENAME sharing=with_shared_bytes
+    pub fn sharing(limit: usize, shared_bytes: usize) -> Budget {
+        Budget {
+            limit,
+            shared_bytes,
+            used_bytes: Default::default(),
+            queue_lengths: Default::default(),
+            queues: Mutex::default(),
+            clients: Mutex::default(),
+        }
     }
 
-    /// Returns the bytes that the process may use.
+    /// Returns the memory limit of the process, in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }
 
     /// Returns the part of the limit that the index and clients share.
+    // RENAME shared=shared_bytes
     pub fn shared(&self) -> usize {
-        self.shared
+        self.shared_bytes
     }
 
-    /// Returns the reserved bytes of an account.
+    /// Returns the number of bytes currently reserved in `account`.
+    // RENAME used=used_bytes
     pub fn used(&self, account: Account) -> usize {
-        self.used[account as usize].load(SeqCst)
+        self.used_bytes[account as usize].load(SeqCst)
     }
 
-    /// Returns the number of reservations that wait for an account.
+    /// Returns the number of reservations queued for `account`.
+    // RENAME waiting=waiter_count
     pub fn waiting(&self, account: Account) -> usize {
-        self.waiting[account as usize].load(SeqCst)
+        self.queue_lengths[account as usize].load(SeqCst)
     }
 
     /// Returns the size of the largest reservation that the account can grant now.
+    // RENAME largest=max_reservation_bytes
     pub fn largest(&self, account: Account) -> usize {
         self.capacity(account) / 8 * 6
     }
 
-    /// Returns whether clients wait for an account, or heavy ones are refused.
+    /// Returns whether `account` is so full that clients are queued or heavy clients rejected.
+    // RENAME is_short=is_under_pressure
     pub fn is_short(&self, account: Account) -> bool {
         self.waiting(account) > 0
-            || account == Account::Calls && self.used(account) > self.largest(account)
+            || (account == Account::Calls && self.used(account) > self.largest(account))
     }
 
-    /// Returns the name and the bytes of the client that holds most of an account.
+    /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
     pub fn largest_holder(&self, account: Account) -> Option<(String, usize)> {
         let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
-        let most = clients.into_iter().map(Client).max_by_key(|client| client.held(account))?;
-        Some((most.name().to_owned(), most.held(account)))
+        let top_client =
+            clients.into_iter().map(Client).max_by_key(|client| client.held(account))?;
+        Some((top_client.name().to_owned(), top_client.held(account)))
     }
 
-    /// Returns the bytes that each account of clients can always have: an eighth of their memory.
-    /// An index that does not fit still leaves them a quarter of the shared memory.
-    fn share(&self) -> usize {
-        self.shared.saturating_sub(self.used(Account::Index)).max(self.shared / 4) / 8
+    /// Returns the bytes guaranteed to each client account: an eighth of the memory for clients.
+    /// However large the index grows, clients keep at least a quarter of the shared memory.
+    fn guaranteed_share(&self) -> usize {
+        let client_bytes = self.shared_bytes.saturating_sub(self.used(Account::Index));
+        client_bytes.max(self.shared_bytes / 4) / 8
     }
 
-    /// Returns how far an account may grow: by what the others neither use nor have as their share.
+    /// Returns the maximum size of `account` in bytes. A client account may borrow any memory
+    /// that is neither used by nor guaranteed to the other accounts.
     fn capacity(&self, account: Account) -> usize {
         use Account::*;
-        let share = self.share();
+
+        let share = self.guaranteed_share();
         match account {
-            // A follower has to take any entry that its leader has accepted.
+            // A follower must be able to receive any entry that its leader has accepted.
             Index | Replication => (self.limit / 2).min(1 << 30),
             Untrusted => share.min(64 << 20),
             Connections | Calls | Requests | Responses => {
-                let others = [Connections, Calls, Requests, Responses].into_iter();
-                let others = others.filter(|it| *it != account).map(|it| self.used(it).max(share));
-                (8 * share).saturating_sub(others.sum::<usize>() + self.used(Untrusted)).max(share)
+                let claimed_bytes: usize = [Connections, Calls, Requests, Responses]
+                    .into_iter()
+                    .filter(|other| *other != account)
+                    .map(|other| self.used(other).max(share))
+                    .sum();
+                (8 * share).saturating_sub(claimed_bytes + self.used(Untrusted)).max(share)
             }
         }
     }
 
-    /// Takes `bytes` if they fit into so many eighths of the account.
-    fn take(&self, account: Account, bytes: usize, eighths: usize) -> bool {
-        // More of these would serve no client sooner. One reservation may still exceed them.
-        let useful = match account {
-            Account::Requests => self.share().min(256 << 20),
+    /// Charges `bytes` to `account` if it stays within `allowed_eighths` of its capacity.
+    fn try_charge(&self, account: Account, bytes: usize, allowed_eighths: usize) -> bool {
+        // Beyond this amount, more memory would not serve clients any faster. It is a soft limit,
+        // which the last reservation may cross.
+        let useful_bytes = match account {
+            Account::Requests => self.guaranteed_share().min(256 << 20),
             Account::Responses => 1 << 30,
             _ => usize::MAX,
         };
-        let [useful, max] = [useful, self.capacity(account)].map(|it| it / 8 * eighths);
-        let add = |used: usize| used.checked_add(bytes).filter(|sum| used < useful && *sum <= max);
-        self.used[account as usize].fetch_update(SeqCst, SeqCst, add).is_ok()
+        let soft_limit = useful_bytes / 8 * allowed_eighths;
+        let hard_limit = self.capacity(account) / 8 * allowed_eighths;
+
+        let try_add = |used_bytes: usize| {
+            let total_bytes = used_bytes.checked_add(bytes)?;
+            (used_bytes < soft_limit && total_bytes <= hard_limit).then_some(total_bytes)
+        };
+        self.used_bytes[account as usize].fetch_update(SeqCst, SeqCst, try_add).is_ok()
     }
 
-    /// Returns whether a reservation waits for memory that an account with `used` bytes has.
-    fn is_wanted(&self, account: Account, used: usize) -> bool {
-        self.waiting(account) > 0
-            || Account::ALL.iter().any(|it| self.waiting(*it) > 0) && used > self.share()
+    /// Returns whether freeing memory in `account` could help a waiter: either one in its own
+    /// queue, or one in any queue if `used_bytes` includes borrowed memory.
+    fn is_contended(&self, account: Account, used_bytes: usize) -> bool {
+        if self.waiting(account) > 0 {
+            return true;
+        }
+        let has_waiters = Account::ALL.iter().any(|other| self.waiting(*other) > 0);
+        has_waiters && used_bytes > self.guaranteed_share()
     }
 
-    /// Grants the reservations at the heads of the queues that fit, and fails those that cannot.
-    fn grant(&self) {
-        let (mut queues, mut granted) = (self.queues.lock(), Vec::new());
+    /// Grants queued reservations in order while they fit, and fails any that are now too large.
+    fn serve_waiters(&self) {
+        let mut queues = self.queues.lock();
+        let mut results = Vec::new();
+
         for (account, queue) in Account::ALL.into_iter().zip(&mut *queues) {
             while let Some(head) = queue.waiters.first_entry() {
-                let client = &head.get().0;
-                let bytes = head.get().1;
-                let largest = self.largest(account);
-                let grant = if self.take(account, bytes, client.eighths(account, bytes)) {
-                    Ok(client.taken(account, bytes))
-                } else if bytes > largest {
-                    Err(TooLarge { bytes, limit: self.limit, largest })
+                let client = &head.get().client;
+                let bytes = head.get().bytes;
+                let max_bytes = self.largest(account);
+                let allowed_eighths = client.allowed_eighths(account, bytes);
+                let result = if self.try_charge(account, bytes, allowed_eighths) {
+                    Ok(client.create_reservation(account, bytes))
+                } else if bytes > max_bytes {
+                    Err(TooLarge { bytes, limit: self.limit, max_bytes })
                 } else {
                     break;
                 };
-                queue.now = head.key().0;
-                granted.push((head.remove(), grant));
+
+                queue.virtual_time = head.key().finish_tag;
+                results.push((head.remove(), result));
             }
-            self.waiting[account as usize].store(queue.waiters.len(), SeqCst);
+            self.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
         }
-        // A grant whose receiver has left is dropped here, which takes the lock again.
+
+        // Unlock first: if a receiver is gone, dropping its reservation takes the lock again.
         drop(queues);
-        granted.into_iter().for_each(|(waiter, grant)| drop(waiter.2.send(grant)));
+        for (waiter, result) in results {
+            let _ = waiter.sender.send(result);
+        }
     }
 }
 
-/// A holder of memory, which usually is a connection. Cheap to clone.
+/// One client's handle to the budget. A client is usually a connection. Cheap to clone.
 #[derive(Clone, Debug)]
+// RENAME Client=ClientBudget
 pub struct Client(Arc<ClientState>);
 
 #[derive(Debug)]
 struct ClientState {
     budget: Arc<Budget>,
     name: String,
-    holdings: [Holding; ACCOUNTS],
+    usage_by_account: [AccountUsage; ACCOUNT_COUNT],
     is_closed: AtomicBool,
-    /// The task of the connection.
-    task: Mutex<Option<Waker>>,
+    /// Wakes the task that drives the connection.
+    waker: Mutex<Option<Waker>>,
 }
 
-/// The part of a client in one account.
+/// One client's use of one account.
 #[derive(Debug, Default)]
-struct Holding {
+struct AccountUsage {
     bytes: AtomicUsize,
-    reservations: AtomicUsize,
-    /// Number of reservations that last until the client sends or reads.
-    awaited: AtomicUsize,
-    /// Bytes that the client has moved, and ticks that have passed, since it last made progress.
-    moved: AtomicUsize,
-    ticks: AtomicUsize,
-    /// The finish tag of its last place in the queue.
-    tag: AtomicUsize,
+    /// Number of live reservations, excluding shared ones.
+    reservation_count: AtomicUsize,
+    /// Number of reservations that cannot be released until the client sends or reads.
+    awaiting_client_count: AtomicUsize,
+    /// Bytes that the client has sent or read since it last made sufficient progress.
+    transferred_bytes: AtomicUsize,
+    /// Ticks spent waiting for the client since it last made sufficient progress.
+    stalled_ticks: AtomicUsize,
+    /// The finish tag of the client's most recently queued reservation.
+    last_finish_tag: AtomicUsize,
 }
 
 impl Default for Client {
-    /// Returns the only client of a large budget.
+    /// Creates a client with a large budget of its own.
     fn default() -> Client {
         Client::new(&Arc::default(), "")
     }
 }
 
 impl Client {
-    /// Makes a client. `name` is its remote address, if it has one.
+    /// Registers a new client with `budget`. `name` is its remote address, if it has one.
     pub fn new(budget: &Arc<Budget>, name: &str) -> Client {
-        let (holdings, is_closed, task) = Default::default();
-        let budget = Arc::clone(budget);
-        let name = name.to_owned();
-        let state = Arc::new(ClientState { budget, name, holdings, is_closed, task });
+        let state = Arc::new(ClientState {
+            budget: Arc::clone(budget),
+            name: name.to_owned(),
+            usage_by_account: Default::default(),
+            is_closed: AtomicBool::default(),
+            waker: Mutex::default(),
+        });
         state.budget.clients.lock().insert(Arc::as_ptr(&state).addr(), Arc::downgrade(&state));
         Client(state)
     }
 
-    /// Returns the budget.
+    /// Returns the budget that this client reserves memory from.
     pub fn budget(&self) -> &Arc<Budget> {
         &self.0.budget
     }
 
-    /// Returns the name.
+    /// Returns the name that identifies the client in logs, usually its remote address.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    fn holding(&self, account: Account) -> &Holding {
-        &self.0.holdings[account as usize]
+    fn usage(&self, account: Account) -> &AccountUsage {
+        &self.0.usage_by_account[account as usize]
     }
 
     /// Returns the bytes that the client has reserved in an account.
+    // RENAME held=reserved_bytes
     pub fn held(&self, account: Account) -> usize {
-        self.holding(account).bytes.load(Relaxed)
+        self.usage(account).bytes.load(Relaxed)
     }
 
     /// Returns how many eighths of an account a reservation may fill. The last two are for small
-    /// reservations and for clients that hold little, so that neither waits behind heavy clients.
-    fn eighths(&self, account: Account, bytes: usize) -> usize {
-        let is_light = self.held(account).saturating_add(bytes) <= self.budget().share() / 32;
-        if is_light { 8 } else { 6 + usize::from(bytes <= SMALL_RESERVATION_BYTES_MAX) }
+    /// reservations and light clients, so that heavy clients cannot block either of them.
+    fn allowed_eighths(&self, account: Account, bytes: usize) -> usize {
+        let total_bytes = self.held(account).saturating_add(bytes);
+        let is_light_client = total_bytes <= self.budget().guaranteed_share() / 32;
+        if is_light_client {
+            8
+        } else if bytes <= SMALL_RESERVATION_BYTES_MAX {
+            7
+        } else {
+            6
+        }
     }
 
-    fn taken(&self, account: Account, bytes: usize) -> Reservation {
-        self.holding(account).bytes.fetch_add(bytes, Relaxed);
-        self.holding(account).reservations.fetch_add(1, Relaxed);
+    /// Creates the reservation for `bytes` that were already charged to `account`.
+    fn create_reservation(&self, account: Account, bytes: usize) -> Reservation {
+        self.usage(account).bytes.fetch_add(bytes, Relaxed);
+        self.usage(account).reservation_count.fetch_add(1, Relaxed);
         Reservation {
             client: self.clone(),
             account,
             bytes,
-            is_awaited: AtomicBool::new(false),
+            is_awaiting_client: AtomicBool::new(false),
             is_shared: false,
         }
     }
 
-    /// Reserves `bytes` if they fit, and no other reservation comes first.
+    /// Reserves `bytes` if they fit immediately. Only small reservations and light clients may
+    /// bypass queued reservations.
     pub fn try_reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let budget = self.budget();
-        let eighths = self.eighths(account, bytes);
-        let is_next = eighths > 6 || budget.waiting(account) == 0;
-        (is_next && budget.take(account, bytes, eighths)).then(|| self.taken(account, bytes))
+        let allowed_eighths = self.allowed_eighths(account, bytes);
+        let may_proceed = allowed_eighths > 6 || budget.waiting(account) == 0;
+        if !may_proceed {
+            return None;
+        }
+        self.try_reserve_within(account, bytes, allowed_eighths)
     }
 
-    /// Reserves `bytes` for work that cannot wait, if the account has any room for them.
+    /// Reserves `bytes` for work that cannot wait. Bypasses the queue, and may fill the account.
+    // RENAME try_reserve_first=try_reserve_urgent
     pub fn try_reserve_first(&self, account: Account, bytes: usize) -> Option<Reservation> {
-        self.budget().take(account, bytes, 8).then(|| self.taken(account, bytes))
+        self.try_reserve_within(account, bytes, 8)
     }
 
-    /// Counts `bytes` that are in memory already, whether or not they fit.
+    fn try_reserve_within(
+        &self,
+        account: Account,
+        bytes: usize,
+        allowed_eighths: usize,
+    ) -> Option<Reservation> {
+        if self.budget().try_charge(account, bytes, allowed_eighths) {
+            Some(self.create_reservation(account, bytes))
+        } else {
+            None
+        }
+    }
+
+    /// Reserves `bytes` that are already allocated, even if that overdraws the account.
+    // RENAME count=force_reserve
     pub fn count(&self, account: Account, bytes: usize) -> Reservation {
-        self.budget().used[account as usize].fetch_add(bytes, SeqCst);
-        self.taken(account, bytes)
+        self.budget().used_bytes[account as usize].fetch_add(bytes, SeqCst);
+        self.create_reservation(account, bytes)
     }
 
-    /// Waits until `bytes` are reserved. The caller must hold nothing in this account that only it
-    /// can release.
+    /// Returns a future that resolves once `bytes` are reserved. To avoid a deadlock, the caller
+    /// must not hold a reservation in this account that only it can release.
+    ///
+    /// # Errors
+    /// The future fails if `bytes` exceeds what the account can grant to one reservation.
     pub fn reserve(&self, account: Account, bytes: usize) -> Wait {
         let budget = self.budget();
-        let (sender, grant) = oneshot::channel();
-        let largest = budget.largest(account);
-        let mut wait = Wait { client: self.clone(), account, place: None, grant };
+        let (sender, receiver) = oneshot::channel();
+        let max_bytes = budget.largest(account);
+        let mut future = Wait { client: self.clone(), account, position: None, receiver };
+
         match self.try_reserve(account, bytes) {
-            Some(reservation) => drop(sender.send(Ok(reservation))),
-            None if bytes > largest => {
-                drop(sender.send(Err(TooLarge { bytes, limit: budget.limit, largest })))
+            Some(reservation) => {
+                let _ = sender.send(Ok(reservation));
+            }
+            None if bytes > max_bytes => {
+                let _ = sender.send(Err(TooLarge { bytes, limit: budget.limit, max_bytes }));
             }
             None => {
                 let mut queues = budget.queues.lock();
                 let queue = &mut queues[account as usize];
-                let tag = &self.holding(account).tag;
-                tag.store(tag.load(Relaxed).max(queue.now) + bytes, Relaxed);
-                queue.arrivals += 1;
-                let place = *wait.place.insert((tag.load(Relaxed), queue.arrivals));
-                queue.waiters.insert(place, Waiter(self.clone(), bytes, sender));
-                budget.waiting[account as usize].store(queue.waiters.len(), SeqCst);
+                let last_finish_tag = &self.usage(account).last_finish_tag;
+                let finish_tag = last_finish_tag.load(Relaxed).max(queue.virtual_time) + bytes;
+                last_finish_tag.store(finish_tag, Relaxed);
+
+                queue.arrival_count += 1;
+                let position = QueuePosition { finish_tag, arrival_number: queue.arrival_count };
+                future.position = Some(position);
+                queue.waiters.insert(position, Waiter { client: self.clone(), bytes, sender });
+                budget.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
                 drop(queues);
-                // Memory may have been released before the queue had a waiter.
-                budget.grant();
+
+                // Memory may have been released after `try_reserve` but before we were queued.
+                budget.serve_waiters();
             }
         }
-        wait
+        future
     }
 
-    /// Counts bytes that the client has sent or read for its reservations in an account.
+    /// Records that the client sent or read `bytes` for its reservations in `account`.
+    // RENAME count_moved=record_progress
     pub fn count_moved(&self, account: Account, bytes: usize) {
-        self.holding(account).moved.fetch_add(bytes, Relaxed);
+        self.usage(account).transferred_bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Returns whether any reservation lasts until the client sends or reads.
+    /// Returns whether any reservation is held until the client sends or reads more data.
+    // RENAME is_awaited=is_awaiting_client
     pub fn is_awaited(&self) -> bool {
-        self.0.holdings.iter().any(|holding| holding.awaited.load(Relaxed) > 0)
+        self.0.usage_by_account.iter().any(|usage| usage.awaiting_client_count.load(Relaxed) > 0)
     }
 
-    /// Counts a tick, and returns whether the client must be closed: it holds memory that others
-    /// wait for, and has made no progress. The time in which the server works for it does not count.
+    /// Advances stall detection by one tick, and returns whether the client must be closed
+    /// because it makes no progress while holding memory that others are waiting for.
+    // RENAME is_stalled=tick_stall_detector
     pub fn is_stalled(&self) -> bool {
-        let budget = self.budget();
-        Account::ALL.into_iter().any(|account| {
-            let Holding { reservations, awaited, moved, ticks, .. } = self.holding(account);
-            let patience = if account == Account::Responses { READ_PATIENCE as usize } else { 1 };
-            let awaited = awaited.load(Relaxed);
-            if awaited == 0 || moved.load(Relaxed) >= PROGRESS_BYTES * patience {
-                moved.store(0, Relaxed);
-                ticks.store(0, Relaxed);
-                return false;
+        for account in Account::ALL {
+            if self.tick_account(account) {
+                return true;
             }
-            awaited == reservations.load(Relaxed)
-                && ticks.fetch_add(1, Relaxed) >= STALL_TICKS as usize * patience
-                && budget.is_wanted(account, budget.used(account))
-        })
+        }
+        false
     }
 
-    /// Sets the task that is woken when the client is closed or becomes awaited.
-    pub fn set_task(&self, task: &Waker) {
-        *self.0.task.lock() = Some(task.clone());
+    /// Advances stall detection for one account, and returns whether the client is stalled in it.
+    fn tick_account(&self, account: Account) -> bool {
+        let usage = self.usage(account);
+        let timeout_factor =
+            if account == Account::Responses { READ_TIMEOUT_FACTOR as usize } else { 1 };
+
+        let awaiting_client_count = usage.awaiting_client_count.load(Relaxed);
+        if awaiting_client_count == 0
+            || usage.transferred_bytes.load(Relaxed) >= PROGRESS_BYTES * timeout_factor
+        {
+            usage.transferred_bytes.store(0, Relaxed);
+            usage.stalled_ticks.store(0, Relaxed);
+            return false;
+        }
+
+        // Time during which the server is still working on one of the reservations does not count.
+        if awaiting_client_count != usage.reservation_count.load(Relaxed) {
+            return false;
+        }
+
+        let budget = self.budget();
+        let stalled_ticks = usage.stalled_ticks.fetch_add(1, Relaxed);
+        stalled_ticks >= STALL_TICKS as usize * timeout_factor
+            && budget.is_contended(account, budget.used(account))
     }
 
-    /// Wakes that task.
+    /// Registers the task to wake when the client is closed or stall detection must start.
+    // RENAME set_task=set_waker
+    pub fn set_task(&self, waker: &Waker) {
+        *self.0.waker.lock() = Some(waker.clone());
+    }
+
+    /// Wakes the task registered with [`Client::set_task`].
     pub fn wake(&self) {
-        self.0.task.lock().iter().for_each(Waker::wake_by_ref);
+        if let Some(waker) = &*self.0.waker.lock() {
+            waker.wake_by_ref();
+        }
     }
 
-    /// Asks the task to close the connection, and counts that as a refusal by `limit`.
+    /// Signals the connection's task to close it, and records a rejection by `limit`.
     pub fn close(&self, limit: Limit) {
         limit.refuse(self.name());
         self.0.is_closed.store(true, SeqCst);
@@ -418,109 +544,132 @@ impl Drop for ClientState {
     }
 }
 
-/// The future of a reservation. Dropping it leaves the queue.
+/// The future returned by [`Client::reserve`]. Dropping it cancels the reservation.
 #[derive(Debug)]
+// RENAME Wait=PendingReservation
 pub struct Wait {
     client: Client,
     account: Account,
-    place: Option<Place>,
-    grant: oneshot::Receiver<Grant>,
+    position: Option<QueuePosition>,
+    receiver: oneshot::Receiver<GrantResult>,
 }
 
 impl Future for Wait {
-    type Output = Grant;
+    type Output = GrantResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Grant> {
-        let grant = std::task::ready!(Pin::new(&mut self.grant).poll(cx));
-        self.place = None;
-        let grant = grant.expect("a waiter is answered or has left");
-        Poll::Ready(grant.inspect_err(|_| Limit::Memory.refuse(self.client.name())))
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<GrantResult> {
+        let receive_result = std::task::ready!(Pin::new(&mut self.receiver).poll(cx));
+        self.position = None;
+
+        let result = receive_result.expect("a live waiter is never dequeued without a result");
+        if result.is_err() {
+            Limit::Memory.refuse(self.client.name());
+        }
+        Poll::Ready(result)
     }
 }
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
+        if let Some(position) = self.position {
             let budget = self.client.budget();
-            let waiter = budget.queues.lock()[self.account as usize].waiters.remove(&place);
+            let waiter = budget.queues.lock()[self.account as usize].waiters.remove(&position);
             drop(waiter);
-            budget.grant();
+            // The reservations queued after this one may fit.
+            budget.serve_waiters();
         }
     }
 }
 
-/// Reserved bytes, which return to their account on drop.
+/// Reserved memory, which is returned to its account when dropped.
 #[derive(Debug)]
 pub struct Reservation {
     client: Client,
     account: Account,
     bytes: usize,
-    is_awaited: AtomicBool,
+    is_awaiting_client: AtomicBool,
     is_shared: bool,
 }
 
 impl Reservation {
-    /// Returns the size.
+    /// Returns the size of the reservation in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Corrects the size to that of memory in use, whether or not it fits.
+    /// Sets the size to the memory actually in use, even if that overdraws the account.
     pub fn resize(&mut self, bytes: usize) {
         let budget = self.client.budget();
         let account = self.account;
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        let change = bytes.wrapping_sub(before);
-        self.client.holding(account).bytes.fetch_add(change, Relaxed);
-        let used = budget.used[account as usize].fetch_add(change, SeqCst);
-        if bytes < before && budget.is_wanted(account, used) {
-            budget.grant();
+        let old_bytes = std::mem::replace(&mut self.bytes, bytes);
+        // When shrinking, the delta wraps around, so that `fetch_add` subtracts.
+        let delta = bytes.wrapping_sub(old_bytes);
+
+        self.client.usage(account).bytes.fetch_add(delta, Relaxed);
+        let old_used_bytes = budget.used_bytes[account as usize].fetch_add(delta, SeqCst);
+        if bytes < old_bytes && budget.is_contended(account, old_used_bytes) {
+            budget.serve_waiters();
         }
     }
 
-    /// Changes the size, unless the account has no room for more.
+    /// Changes the size. Returns `false`, and changes nothing, if the increase does not fit.
     pub fn try_resize(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.bytes);
-        if more > 0 {
-            let Some(more) = self.client.try_reserve_first(self.account, more) else {
+        let extra_bytes = bytes.saturating_sub(self.bytes);
+        if extra_bytes > 0 {
+            let Some(extension) = self.client.try_reserve_first(self.account, extra_bytes) else {
                 return false;
             };
-            self.merge(more);
+            self.merge(extension);
         }
+
         self.resize(bytes);
         true
     }
 
-    /// Takes over the bytes of another reservation of the same client and account.
+    /// Absorbs `other`, which must belong to the same client and account.
     pub fn merge(&mut self, mut other: Reservation) {
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
-    /// Sets whether the reservation lasts until the client sends or reads.
-    pub fn set_awaited(&self, is_awaited: bool) {
-        let holding = self.client.holding(self.account);
-        match (self.is_awaited.swap(is_awaited, Relaxed), is_awaited) {
-            (false, true) if holding.awaited.fetch_add(1, Relaxed) == 0 => self.client.wake(),
-            (true, false) if holding.awaited.fetch_sub(1, Relaxed) == 1 => {
-                self.client.count_moved(self.account, PROGRESS_BYTES * READ_PATIENCE as usize)
+    /// Sets whether the reservation is held until the client sends or reads more data. Only
+    /// such reservations can make a client count as stalled.
+    // RENAME set_awaited=set_awaiting_client
+    pub fn set_awaited(&self, is_awaiting: bool) {
+        let usage = self.client.usage(self.account);
+        let was_awaiting = self.is_awaiting_client.swap(is_awaiting, Relaxed);
+
+        if is_awaiting && !was_awaiting {
+            let previous_count = usage.awaiting_client_count.fetch_add(1, Relaxed);
+            if previous_count == 0 {
+                // The connection's task has to start its stall timer.
+                self.client.wake();
             }
-            _ => {}
+        } else if was_awaiting && !is_awaiting {
+            let previous_count = usage.awaiting_client_count.fetch_sub(1, Relaxed);
+            if previous_count == 1 {
+                // The client has caught up. Credit enough progress to reset the tick count.
+                let progress_bytes = PROGRESS_BYTES * READ_TIMEOUT_FACTOR as usize;
+                self.client.count_moved(self.account, progress_bytes);
+            }
         }
     }
 
-    /// Takes the reservation out of the rule for stalled clients, because others hold its bytes too.
+    /// Excludes the reservation from stall detection, because other clients share its data.
+    // RENAME share=mark_shared
     pub fn share(&mut self) {
-        if !std::mem::replace(&mut self.is_shared, true) {
-            self.client.holding(self.account).reservations.fetch_sub(1, Relaxed);
+        if !self.is_shared {
+            self.is_shared = true;
+            self.client.usage(self.account).reservation_count.fetch_sub(1, Relaxed);
         }
     }
 
-    /// Counts bytes that the client has sent or read for this reservation.
+    /// Records that the client sent or read `bytes` for this reservation.
+    // RENAME count_moved=record_progress
     pub fn count_moved(&self, bytes: usize) {
         self.client.count_moved(self.account, bytes);
     }
 
-    /// Returns `bytes`, whose last slice keeps the reservation.
+    /// Ties the reservation to `bytes`, so that it is released when the last slice is dropped.
     pub fn attach(self, bytes: Bytes) -> Bytes {
         bytes_with_source(bytes, self)
     }
@@ -529,22 +678,26 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.set_awaited(false);
+        // Removes this reservation from the client's count, unless that was already done.
         self.share();
         self.resize(0);
     }
 }
 
-/// Returns `copy` as bytes that keep `source` alive, and so its reservation.
+/// Converts `copy` to [`Bytes`] that keep `source` alive, along with any reservation it holds.
 pub fn bytes_with_source(copy: impl Into<Bytes>, source: impl Send + 'static) -> Bytes {
-    struct WithSource<S>(Bytes, S);
+    struct BytesWithSource<S> {
+        bytes: Bytes,
+        _source: S,
+    }
 
-    impl<S> AsRef<[u8]> for WithSource<S> {
+    impl<S> AsRef<[u8]> for BytesWithSource<S> {
         fn as_ref(&self) -> &[u8] {
-            &self.0
+            &self.bytes
         }
     }
 
-    Bytes::from_owner(WithSource(copy.into(), source))
+    Bytes::from_owner(BytesWithSource { bytes: copy.into(), _source: source })
 }
 
 #[cfg(test)]
