@@ -1,11 +1,14 @@
 //! Conversion between JSON and the messages of the client API, compatible with etcd's gateway.
 //!
-//! The code uses [`mainstay_proto::descriptors`] and has no message types. JSON is converted
-//! directly to the bytes of a message, and back. A tree of values in between would take many times
-//! the memory that the budgets count. The format is protobuf's JSON mapping with the original field names:
+//! The conversion is driven by [`mainstay_proto::descriptors`], and must not depend on concrete
+//! message types or on HTTP. Start reading in `read.rs` (JSON to protobuf) or `write.rs` (protobuf
+//! to JSON). Both work directly on encoded bytes, because an intermediate tree of values would use
+//! many times the memory that the budget accounts for.
+//!
+//! The format is protobuf's JSON mapping with the original field names:
 //!
 //! - 64-bit integers are strings, bytes are base64, and enumerations are names.
-//! - Zero values are left out.
+//! - Zero values are omitted.
 //! - Unknown fields are ignored.
 
 mod object_splitter;

@@ -1,21 +1,22 @@
-//! Splits a stream of JSON objects that arrives in pieces.
+//! Splits a chunked byte stream into JSON objects.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-/// Splits a stream into objects. Reads every byte only once, however small the pieces are. Does not
-/// check whether an object is valid JSON.
+/// Finds the boundaries of JSON objects in a stream, without validating them. Scanning resumes
+/// where it stopped, so small chunks cause no repeated work.
 #[derive(Debug, Default)]
 pub struct ObjectSplitter {
-    /// The first parts of a long object. Separate buffers avoid the repeated copying of one growing
-    /// buffer.
-    begun: Vec<BytesMut>,
+    /// The already scanned segments of a long object. Keeping them separate avoids repeatedly
+    /// copying one growing buffer.
+    earlier_segments: Vec<BytesMut>,
     buffer: BytesMut,
-    /// Number of bytes of `waiting` that were read.
-    seen: usize,
+    /// Number of bytes at the start of `buffer` that have been scanned.
+    scanned_len: usize,
     /// Number of open braces and brackets.
     depth: usize,
-    in_text: bool,
-    escaped: bool,
+    is_in_string: bool,
+    /// Whether the previous byte was a backslash that starts an escape sequence.
+    is_escaped: bool,
 }
 
 /// Result of [`ObjectSplitter::next_object`].
@@ -25,61 +26,65 @@ pub enum NextObject {
     Object(Bytes),
     /// The next object is incomplete.
     Incomplete {
-        /// Whether a part of it has arrived.
+        /// Whether the opening brace has arrived.
+        // RENAME begun=has_started
         begun: bool,
     },
     /// The next value is not an object.
     NotAnObject,
 }
 
-/// Maximum length of a part, unless it arrived in one piece.
-const PART_BYTES: usize = 32 << 10;
-/// Number of bytes in a string that are checked together.
+/// Maximum length of a segment, unless a single chunk is larger.
+const SEGMENT_BYTES: usize = 32 << 10;
+/// Number of bytes that are scanned at a time inside a JSON string.
 const BLOCK_BYTES: usize = 32;
 
 impl ObjectSplitter {
-    /// Adds a piece of the stream. The caller must limit [`ObjectSplitter::buffered_bytes`].
-    pub fn add(&mut self, piece: &[u8]) {
-        let len = self.buffer.len();
-        let is_scanned = self.seen == self.buffer.len();
-        if is_scanned && len > 0 && len + piece.len() > PART_BYTES {
-            self.seen = 0;
-            let next = BytesMut::with_capacity(PART_BYTES.max(piece.len()));
-            self.begun.push(std::mem::replace(&mut self.buffer, next));
+    /// Appends a chunk of the stream. The caller must limit [`ObjectSplitter::buffered_bytes`].
+    // RENAME add=push_chunk
+    pub fn add(&mut self, chunk: &[u8]) {
+        let buffer_len = self.buffer.len();
+        let is_scanned = self.scanned_len == self.buffer.len();
+        if is_scanned && buffer_len > 0 && buffer_len + chunk.len() > SEGMENT_BYTES {
+            self.scanned_len = 0;
+            let new_buffer = BytesMut::with_capacity(SEGMENT_BYTES.max(chunk.len()));
+            self.earlier_segments.push(std::mem::replace(&mut self.buffer, new_buffer));
         }
-        self.buffer.extend_from_slice(piece);
+        self.buffer.extend_from_slice(chunk);
     }
 
     /// Returns the number of bytes that were added and not returned yet.
     pub fn buffered_bytes(&self) -> usize {
-        self.begun.iter().map(BytesMut::len).sum::<usize>() + self.buffer.len()
+        self.earlier_segments.iter().map(BytesMut::len).sum::<usize>() + self.buffer.len()
     }
 
-    /// Returns the next object.
+    /// Removes and returns the next object, if it is complete.
     pub fn next_object(&mut self) -> NextObject {
         if self.depth == 0 {
-            let space = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
-            let spaces = self.buffer.iter().take_while(space).count();
-            self.buffer.advance(spaces);
+            let is_whitespace = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
+            let whitespace_len = self.buffer.iter().take_while(is_whitespace).count();
+            self.buffer.advance(whitespace_len);
             match self.buffer.first() {
                 None => return NextObject::Incomplete { begun: false },
                 Some(b'{') => {}
                 Some(_) => return NextObject::NotAnObject,
             }
         }
+
         loop {
-            self.skip_text();
-            let Some(byte) = self.buffer.get(self.seen) else { break };
-            self.seen += 1;
-            match (self.in_text, byte) {
-                (true, _) if self.escaped => self.escaped = false,
-                (true, b'\\') => self.escaped = true,
-                (_, b'"') => self.in_text = !self.in_text,
+            self.skip_string_content();
+            let Some(byte) = self.buffer.get(self.scanned_len) else { break };
+            self.scanned_len += 1;
+
+            match (self.is_in_string, byte) {
+                (true, _) if self.is_escaped => self.is_escaped = false,
+                (true, b'\\') => self.is_escaped = true,
+                (_, b'"') => self.is_in_string = !self.is_in_string,
                 (false, b'{' | b'[') => self.depth += 1,
                 (false, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        return NextObject::Object(self.take());
+                        return NextObject::Object(self.take_object());
                     }
                 }
                 _ => {}
@@ -87,28 +92,37 @@ impl ObjectSplitter {
         }
         NextObject::Incomplete { begun: true }
     }
-    /// Skips the ordinary characters of a string, in blocks.
-    fn skip_text(&mut self) {
-        if !self.in_text || self.escaped {
+
+    /// Inside a string, skips whole blocks that contain no quote or backslash.
+    fn skip_string_content(&mut self) {
+        if !self.is_in_string || self.is_escaped {
             return;
         }
+
         let is_special = |byte: u8| byte == b'"' || byte == b'\\';
-        let blocks = self.buffer[self.seen..].chunks_exact(BLOCK_BYTES);
-        let plain =
-            blocks.take_while(|block| !block.iter().fold(false, |any, b| any | is_special(*b)));
-        self.seen += plain.count() * BLOCK_BYTES;
+        // Unlike `any`, `fold` does not branch on each byte.
+        let has_special_byte = |block: &[u8]| {
+            block.iter().fold(false, |has_match, byte| has_match | is_special(*byte))
+        };
+
+        let blocks = self.buffer[self.scanned_len..].chunks_exact(BLOCK_BYTES);
+        let plain_block_count = blocks.take_while(|block| !has_special_byte(block)).count();
+        self.scanned_len += plain_block_count * BLOCK_BYTES;
     }
 
-    /// Returns the object that ends at the last byte that was read.
-    fn take(&mut self) -> Bytes {
-        let end = self.buffer.split_to(std::mem::take(&mut self.seen));
-        if self.begun.is_empty() {
-            return end.freeze();
+    /// Removes and returns the object that ends with the last scanned byte.
+    fn take_object(&mut self) -> Bytes {
+        let last_segment = self.buffer.split_to(std::mem::take(&mut self.scanned_len));
+        if self.earlier_segments.is_empty() {
+            return last_segment.freeze();
         }
-        let mut object =
-            BytesMut::with_capacity(self.buffered_bytes() - self.buffer.len() + end.len());
-        std::mem::take(&mut self.begun).iter().for_each(|part| object.extend_from_slice(part));
-        object.extend_from_slice(&end);
+
+        let object_len = self.buffered_bytes() - self.buffer.len() + last_segment.len();
+        let mut object = BytesMut::with_capacity(object_len);
+        for segment in std::mem::take(&mut self.earlier_segments) {
+            object.extend_from_slice(&segment);
+        }
+        object.extend_from_slice(&last_segment);
         object.freeze()
     }
 }

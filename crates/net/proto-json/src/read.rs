@@ -1,4 +1,4 @@
-//! Converts JSON to the bytes of a message.
+//! Converts JSON to encoded protobuf messages.
 
 use std::fmt;
 
@@ -9,10 +9,11 @@ use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde_json::Number;
 
-/// Reasons why a text could not be converted.
+/// An error from converting JSON to protobuf.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME ReadError=JsonToProtoError
 pub enum ReadError {
-    /// The text is not JSON, or does not match the message.
+    /// The input is not valid JSON, or does not match the message type.
     #[error("{0}")]
     Malformed(String),
     /// The message would exceed the maximum length.
@@ -23,56 +24,66 @@ pub enum ReadError {
     },
 }
 
-/// Converts `text` to a message of at most `max` bytes. Field names may be the original ones or in
-/// camel case. Null means that a field is missing. A repeated field is an error, as are two fields
-/// of one `oneof`. JSON may be nested up to 128 levels deep.
+/// Converts `json` to an encoded protobuf message of the type `descriptor`.
+///
+/// Field names may be spelled as in the `.proto` file or in camel case. A `null` field is treated
+/// as absent. The JSON may be nested up to 128 levels deep.
 ///
 /// # Errors
-/// The text is not a valid message.
-pub fn read(descriptor: &MessageDescriptor, text: &[u8], max: usize) -> Result<Vec<u8>, ReadError> {
-    let mut out = Out { bytes: Vec::new(), max };
-    let mut json = serde_json::Deserializer::from_slice(text);
-    let body = MessageVisitor { descriptor, out: &mut out };
-    match json.deserialize_map(body).and_then(|()| json.end()) {
-        Ok(()) => Ok(out.bytes),
-        Err(_) if out.bytes.len() > max => Err(ReadError::TooLong { max }),
+/// Returns `TooLong` if the encoded message exceeds `max_len` bytes. Returns `Malformed` if the
+/// JSON is invalid for the type, which includes setting a field or a `oneof` twice.
+// RENAME read=json_to_proto
+pub fn read(
+    descriptor: &MessageDescriptor,
+    json: &[u8],
+    max_len: usize,
+) -> Result<Vec<u8>, ReadError> {
+    let mut writer = ProtoWriter { bytes: Vec::new(), max_len };
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let visitor = MessageVisitor { descriptor, writer: &mut writer };
+
+    match deserializer.deserialize_map(visitor).and_then(|()| deserializer.end()) {
+        Ok(()) => Ok(writer.bytes),
+        Err(_) if writer.bytes.len() > max_len => Err(ReadError::TooLong { max: max_len }),
         Err(error) => Err(ReadError::Malformed(format!("proto: {error}"))),
     }
 }
 
-struct Out {
+/// Accumulates the encoded protobuf message.
+struct ProtoWriter {
     bytes: Vec<u8>,
-    max: usize,
+    max_len: usize,
 }
 
-impl Out {
-    fn number(&mut self, field: &FieldDescriptor, value: u64) {
+impl ProtoWriter {
+    fn write_varint_field(&mut self, field: &FieldDescriptor, value: u64) {
         encode_varint(u64::from(field.number()) << 3, &mut self.bytes);
         encode_varint(value, &mut self.bytes);
     }
 
-    /// Begins a field with bytes. [`Out::end`] inserts the length.
-    fn begin(&mut self, field: &FieldDescriptor) -> usize {
+    /// Writes the tag of a length-delimited field, and returns the offset of its value.
+    fn begin_length_delimited(&mut self, field: &FieldDescriptor) -> usize {
         encode_varint(u64::from(field.number()) << 3 | 2, &mut self.bytes);
         self.bytes.len()
     }
 
-    fn end(&mut self, begun: usize) {
-        let len = (self.bytes.len() - begun) as u64;
-        let mut encoded = Vec::with_capacity(encoded_len_varint(len));
-        encode_varint(len, &mut encoded);
-        self.bytes.splice(begun..begun, encoded);
+    /// Inserts the length in front of the value that was written from `value_start` onward.
+    fn end_length_delimited(&mut self, value_start: usize) {
+        let len = (self.bytes.len() - value_start) as u64;
+        let mut length_prefix = Vec::with_capacity(encoded_len_varint(len));
+        encode_varint(len, &mut length_prefix);
+        self.bytes.splice(value_start..value_start, length_prefix);
     }
 
-    fn check<E: Error>(&self) -> Result<(), E> {
-        if self.bytes.len() > self.max { Err(E::custom("too long")) } else { Ok(()) }
+    fn check_len<E: Error>(&self) -> Result<(), E> {
+        if self.bytes.len() > self.max_len { Err(E::custom("too long")) } else { Ok(()) }
     }
 }
 
-/// Reads the fields of a message.
+/// Encodes a JSON object as the fields of a message.
 struct MessageVisitor<'a> {
     descriptor: &'a MessageDescriptor,
-    out: &'a mut Out,
+    writer: &'a mut ProtoWriter,
 }
 
 impl<'de> Visitor<'de> for MessageVisitor<'_> {
@@ -83,41 +94,53 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut seen = Vec::new();
-        let mut oneofs = Vec::new();
-        while let Some(found) = map.next_key_seed(FieldNameVisitor(self.descriptor))? {
-            let Some(field) = &found else {
+        let mut seen_field_numbers = Vec::new();
+        let mut seen_oneofs = Vec::new();
+        while let Some(known_field) = map.next_key_seed(FieldNameVisitor(self.descriptor))? {
+            let Some(field) = &known_field else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let value = Value { field, out: self.out, position: ValuePosition::of(field) };
-            if !map.next_value_seed(value)? {
+
+            let visitor = FieldValueVisitor {
+                field,
+                writer: self.writer,
+                position: ValuePosition::for_field(field),
+            };
+            let is_set = map.next_value_seed(visitor)?;
+            if !is_set {
                 continue;
             }
-            self.out.check()?;
-            if seen.contains(&field.number()) {
+            self.writer.check_len()?;
+
+            if seen_field_numbers.contains(&field.number()) {
                 return Err(A::Error::custom(format_args!("duplicate field {:?}", field.name())));
             }
             let oneof = field.field_descriptor_proto().oneof_index;
-            if oneof.is_some() && oneofs.contains(&oneof) {
-                let text = format_args!("{:?}: another of its oneof is already set", field.name());
-                return Err(A::Error::custom(text));
+            if oneof.is_some() && seen_oneofs.contains(&oneof) {
+                let message =
+                    format_args!("{:?}: another of its oneof is already set", field.name());
+                return Err(A::Error::custom(message));
             }
-            seen.push(field.number());
-            oneofs.push(oneof);
+
+            seen_field_numbers.push(field.number());
+            seen_oneofs.push(oneof);
         }
         Ok(())
     }
 }
 
-/// Finds a field by one of its names.
+/// Looks up a field by its original or camel-case name.
 struct FieldNameVisitor<'a>(&'a MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for FieldNameVisitor<'_> {
     type Value = Option<FieldDescriptor>;
 
-    fn deserialize<D: serde::Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
-        from.deserialize_str(self)
+    fn deserialize<D: serde::Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
     }
 }
 
@@ -133,87 +156,95 @@ impl Visitor<'_> for FieldNameVisitor<'_> {
     }
 }
 
-/// Position of a value.
+/// Where a JSON value appears, which determines whether it must be an array.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ValuePosition {
     /// Value of a field that is not repeated.
     Single,
-    /// List of a repeated field.
+    /// The array that holds a repeated field.
     List,
-    /// Element of such a list.
+    /// An element of a repeated field.
     Element,
 }
 
 impl ValuePosition {
-    fn of(field: &FieldDescriptor) -> ValuePosition {
+    fn for_field(field: &FieldDescriptor) -> ValuePosition {
         if field.is_list() { ValuePosition::List } else { ValuePosition::Single }
     }
 }
 
-/// Reads the value of a field. Returns whether the field is set. Null does not set a field, nor
-/// does an unknown name of an enumeration.
-struct Value<'a> {
+/// Encodes the JSON value of a field, and yields whether the field was set. `null` and unknown enum
+/// names leave it unset.
+struct FieldValueVisitor<'a> {
     field: &'a FieldDescriptor,
-    out: &'a mut Out,
+    writer: &'a mut ProtoWriter,
     position: ValuePosition,
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
     type Value = bool;
 
-    fn deserialize<D: serde::Deserializer<'de>>(self, from: D) -> Result<bool, D::Error> {
-        from.deserialize_any(self)
+    fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
+        deserializer.deserialize_any(self)
     }
 }
 
-impl Value<'_> {
-    fn integer<E: Error>(self, value: i128, shown: Unexpected<'_>) -> Result<bool, E> {
-        let range = match self.field.kind() {
-            _ if self.position == ValuePosition::List => return Err(E::invalid_type(shown, &self)),
+impl FieldValueVisitor<'_> {
+    fn write_integer<E: Error>(
+        self,
+        value: i128,
+        unexpected_value: Unexpected<'_>,
+    ) -> Result<bool, E> {
+        let valid_range = match self.field.kind() {
+            _ if self.position == ValuePosition::List => {
+                return Err(E::invalid_type(unexpected_value, &self));
+            }
             Kind::Int32 | Kind::Enum(_) => i128::from(i32::MIN)..=i128::from(i32::MAX),
             Kind::Uint32 => 0..=i128::from(u32::MAX),
             Kind::Int64 => i128::from(i64::MIN)..=i128::from(i64::MAX),
             Kind::Uint64 => 0..=i128::from(u64::MAX),
-            _ => return Err(E::invalid_type(shown, &self)),
+            _ => return Err(E::invalid_type(unexpected_value, &self)),
         };
-        if !range.contains(&value) {
-            return Err(E::invalid_value(shown, &self));
+        if !valid_range.contains(&value) {
+            return Err(E::invalid_value(unexpected_value, &self));
         }
+
         // On the wire, negative numbers are sign-extended to 64 bits.
-        self.out.number(self.field, value as u64);
+        self.writer.write_varint_field(self.field, value as u64);
         Ok(true)
     }
 
-    fn float<E: Error>(self, value: f64) -> Result<bool, E> {
-        let shown = Unexpected::Float(value);
+    fn write_float<E: Error>(self, value: f64) -> Result<bool, E> {
+        let unexpected_value = Unexpected::Float(value);
         // Larger floats do not fit into any integer type.
         if value.fract() != 0.0 || value.abs() > u64::MAX as f64 {
-            return Err(E::invalid_value(shown, &self));
+            return Err(E::invalid_value(unexpected_value, &self));
         }
-        self.integer(value as i128, shown)
+        self.write_integer(value as i128, unexpected_value)
     }
 
-    /// Reads a number that is written as a string.
-    fn quoted<E: Error>(self, text: &str) -> Result<bool, E> {
-        let shown = Unexpected::Str(text);
+    /// Encodes a number that the JSON contains as a string.
+    fn write_quoted_number<E: Error>(self, text: &str) -> Result<bool, E> {
+        let unexpected_value = Unexpected::Str(text);
         let number = if text.trim() == text { serde_json::from_str(text).ok() } else { None };
         let Some(number): Option<Number> = number else {
-            return Err(E::invalid_value(shown, &self));
+            return Err(E::invalid_value(unexpected_value, &self));
         };
+
         let integer = number.as_u64().map(i128::from).or(number.as_i64().map(i128::from));
         match (integer, number.as_f64()) {
-            (Some(integer), _) => self.integer(integer, shown),
-            (None, Some(float)) => self.float(float),
-            (None, None) => Err(E::invalid_value(shown, &self)),
+            (Some(integer), _) => self.write_integer(integer, unexpected_value),
+            (None, Some(float)) => self.write_float(float),
+            (None, None) => Err(E::invalid_value(unexpected_value, &self)),
         }
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     type Value = bool;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.field.kind() {
+        let expected_kind = match self.field.kind() {
             Kind::Bool => "a bool",
             Kind::String => "a string",
             Kind::Bytes => "bytes in base64",
@@ -221,8 +252,8 @@ impl<'de> Visitor<'de> for Value<'_> {
             Kind::Message(_) => "an object",
             _ => "an integer in its range",
         };
-        let list = if self.position == ValuePosition::List { "a list, each " } else { "" };
-        write!(f, "{list}{kind} for field {:?}", self.field.name())
+        let list_prefix = if self.position == ValuePosition::List { "a list, each " } else { "" };
+        write!(f, "{list_prefix}{expected_kind} for field {:?}", self.field.name())
     }
 
     fn visit_unit<E: Error>(self) -> Result<bool, E> {
@@ -235,7 +266,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
         match self.field.kind() {
             Kind::Bool if self.position != ValuePosition::List => {
-                self.out.number(self.field, u64::from(value));
+                self.writer.write_varint_field(self.field, u64::from(value));
                 Ok(true)
             }
             _ => Err(E::invalid_type(Unexpected::Bool(value), &self)),
@@ -243,44 +274,50 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<bool, E> {
-        self.integer(value.into(), Unexpected::Unsigned(value))
+        self.write_integer(value.into(), Unexpected::Unsigned(value))
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<bool, E> {
-        self.integer(value.into(), Unexpected::Signed(value))
+        self.write_integer(value.into(), Unexpected::Signed(value))
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
-        self.float(value)
+        self.write_float(value)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<bool, E> {
-        let shown = Unexpected::Str("…");
+        let unexpected_value = Unexpected::Str("…");
         match self.field.kind() {
-            _ if self.position == ValuePosition::List => Err(E::invalid_type(shown, &self)),
+            _ if self.position == ValuePosition::List => {
+                Err(E::invalid_type(unexpected_value, &self))
+            }
             Kind::String => {
-                let begun = self.out.begin(self.field);
-                self.out.bytes.extend_from_slice(text.as_bytes());
-                self.out.end(begun);
+                let value_start = self.writer.begin_length_delimited(self.field);
+                self.writer.bytes.extend_from_slice(text.as_bytes());
+                self.writer.end_length_delimited(value_start);
                 Ok(true)
             }
             Kind::Bytes => {
-                // `base64` and Ruby wrap long values. Line breaks must not count for the padding.
-                let joined = text.contains('\n').then(|| text.replace(['\r', '\n'], ""));
-                let text = joined.as_deref().unwrap_or(text);
-                let begun = self.out.begin(self.field);
-                if base64::decode_lenient(text, &mut self.out.bytes).is_none() {
-                    return Err(E::invalid_value(shown, &self));
+                // The `base64` tool and Ruby wrap long lines. Remove the line breaks, so that
+                // they do not affect the padding check.
+                let unwrapped_text = text.contains('\n').then(|| text.replace(['\r', '\n'], ""));
+                let text = unwrapped_text.as_deref().unwrap_or(text);
+
+                let value_start = self.writer.begin_length_delimited(self.field);
+                if base64::decode_lenient(text, &mut self.writer.bytes).is_none() {
+                    return Err(E::invalid_value(unexpected_value, &self));
                 }
-                self.out.end(begun);
+                self.writer.end_length_delimited(value_start);
                 Ok(true)
             }
-            Kind::Enum(listed) => {
-                let found = listed.get_value_by_name(text);
-                found.map_or(Ok(false), |value| self.integer(value.number().into(), shown))
+            Kind::Enum(enum_descriptor) => match enum_descriptor.get_value_by_name(text) {
+                Some(value) => self.write_integer(value.number().into(), unexpected_value),
+                None => Ok(false),
+            },
+            Kind::Int32 | Kind::Uint32 | Kind::Int64 | Kind::Uint64 => {
+                self.write_quoted_number(text)
             }
-            Kind::Int32 | Kind::Uint32 | Kind::Int64 | Kind::Uint64 => self.quoted(text),
-            _ => Err(E::invalid_type(shown, &self)),
+            _ => Err(E::invalid_type(unexpected_value, &self)),
         }
     }
 
@@ -291,9 +328,10 @@ impl<'de> Visitor<'de> for Value<'_> {
         if self.position == ValuePosition::List {
             return Err(A::Error::invalid_type(Unexpected::Map, &self));
         }
-        let begun = self.out.begin(self.field);
-        MessageVisitor { descriptor, out: self.out }.visit_map(map)?;
-        self.out.end(begun);
+
+        let value_start = self.writer.begin_length_delimited(self.field);
+        MessageVisitor { descriptor, writer: self.writer }.visit_map(map)?;
+        self.writer.end_length_delimited(value_start);
         Ok(true)
     }
 
@@ -301,12 +339,12 @@ impl<'de> Visitor<'de> for Value<'_> {
         if self.position != ValuePosition::List {
             return Err(A::Error::invalid_type(Unexpected::Seq, &self));
         }
+
         let field = self.field;
-        let out = self.out;
-        while let Some(_there) =
-            list.next_element_seed(Value { field, out, position: ValuePosition::Element })?
-        {
-            out.check()?;
+        let writer = self.writer;
+        let position = ValuePosition::Element;
+        while list.next_element_seed(FieldValueVisitor { field, writer, position })?.is_some() {
+            writer.check_len()?;
         }
         Ok(true)
     }

@@ -9,11 +9,11 @@ use prost::Message;
 use crate::{NextObject, ObjectSplitter, ReadError, read, write};
 
 fn request_type(path: &str) -> MessageDescriptor {
-    call(path).expect("a call").input()
+    call(path).expect("the method exists").input()
 }
 
 fn response_type(path: &str) -> MessageDescriptor {
-    call(path).expect("a call").output()
+    call(path).expect("the method exists").output()
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -21,22 +21,23 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-fn message<T: Message + Default>(path: &str, text: &str) -> Result<T, ReadError> {
-    let bytes = read(&request_type(path), text.as_bytes(), 1 << 20)?;
-    Ok(T::decode(&bytes[..]).expect("what was read is a message"))
+fn parse_request<T: Message + Default>(path: &str, json: &str) -> Result<T, ReadError> {
+    let bytes = read(&request_type(path), json.as_bytes(), 1 << 20)?;
+    Ok(T::decode(&bytes[..]).expect("the output is valid protobuf"))
 }
 
-fn refused(path: &str, text: &str) -> String {
-    message::<pb::RangeRequest>(path, text).expect_err(text).to_string()
+fn parse_error(path: &str, json: &str) -> String {
+    parse_request::<pb::RangeRequest>(path, json).expect_err(json).to_string()
 }
 
 #[test]
-fn integers_are_numbers_or_strings() {
-    let limit = |text: &str| {
-        let text = format!("{{\"limit\":{text}}}");
-        message::<pb::RangeRequest>(RANGE, &text).map(|range| range.limit)
+fn json_integer_accepts_number_or_string_within_range() {
+    let parse_limit = |value: &str| {
+        let json = format!("{{\"limit\":{value}}}");
+        parse_request::<pb::RangeRequest>(RANGE, &json).map(|range| range.limit)
     };
-    for (text, value) in [
+
+    for (json, expected) in [
         ("7", 7),
         ("\"7\"", 7),
         ("-3", -3),
@@ -49,9 +50,10 @@ fn integers_are_numbers_or_strings() {
         ("9223372036854775807", i64::MAX),
         ("\"-9223372036854775808\"", i64::MIN),
     ] {
-        assert_eq!(limit(text), Ok(value), "{text}");
+        assert_eq!(parse_limit(json), Ok(expected), "{json}");
     }
-    let bad = [
+
+    let invalid_values = [
         "7.5",
         "9223372036854775808",
         "\"9223372036854775808\"",
@@ -69,88 +71,103 @@ fn integers_are_numbers_or_strings() {
         "[7]",
         "{}",
     ];
-    for text in bad {
-        assert!(limit(text).is_err(), "{text}");
+    for json in invalid_values {
+        assert!(parse_limit(json).is_err(), "{json}");
     }
-    let hash = &response_type("/etcdserverpb.Maintenance/HashKV");
-    assert!(read(hash, b"{\"hash\":4294967295}", 100).is_ok());
-    assert!(read(hash, b"{\"hash\":4294967296}", 100).is_err());
-    assert!(read(hash, b"{\"hash\":-1}", 100).is_err());
 }
 
 #[test]
-fn bytes_are_base64_of_either_alphabet() {
-    let key = |text: &str| {
-        let text = format!("{{\"key\":\"{text}\"}}");
-        message::<pb::RangeRequest>(RANGE, &text).map(|range| range.key.to_vec())
+fn json_uint32_rejects_out_of_range_values() {
+    let descriptor = &response_type("/etcdserverpb.Maintenance/HashKV");
+    assert!(read(descriptor, b"{\"hash\":4294967295}", 100).is_ok());
+    assert!(read(descriptor, b"{\"hash\":4294967296}", 100).is_err());
+    assert!(read(descriptor, b"{\"hash\":-1}", 100).is_err());
+}
+
+#[test]
+fn json_bytes_accept_standard_and_url_safe_base64() {
+    let parse_key = |base64: &str| {
+        let json = format!("{{\"key\":\"{base64}\"}}");
+        parse_request::<pb::RangeRequest>(RANGE, &json).map(|range| range.key.to_vec())
     };
-    assert_eq!(key(""), Ok(vec![]));
-    assert_eq!(key("Zm9v"), Ok(b"foo".to_vec()));
-    assert_eq!(key(r"Zm9v\r\nYQ==\n"), Ok(b"fooa".to_vec()));
-    assert_eq!(key("Zm8="), Ok(b"fo".to_vec()));
-    assert_eq!(key("Zg=="), Ok(b"f".to_vec()));
-    assert_eq!(key("Zm8"), Ok(b"fo".to_vec()));
-    assert_eq!(key("Zg"), Ok(b"f".to_vec()));
-    assert_eq!(key("+/+/"), Ok(vec![0xfb, 0xff, 0xbf]));
-    assert_eq!(key("-_-_"), Ok(vec![0xfb, 0xff, 0xbf]));
-    assert_eq!(key("\\u005am9v"), Ok(b"foo".to_vec()), "escapes are undone first");
-    for bad in
+
+    assert_eq!(parse_key(""), Ok(vec![]));
+    assert_eq!(parse_key("Zm9v"), Ok(b"foo".to_vec()));
+    assert_eq!(parse_key(r"Zm9v\r\nYQ==\n"), Ok(b"fooa".to_vec()));
+    assert_eq!(parse_key("Zm8="), Ok(b"fo".to_vec()));
+    assert_eq!(parse_key("Zg=="), Ok(b"f".to_vec()));
+    assert_eq!(parse_key("Zm8"), Ok(b"fo".to_vec()));
+    assert_eq!(parse_key("Zg"), Ok(b"f".to_vec()));
+    assert_eq!(parse_key("+/+/"), Ok(vec![0xfb, 0xff, 0xbf]));
+    assert_eq!(parse_key("-_-_"), Ok(vec![0xfb, 0xff, 0xbf]));
+    assert_eq!(parse_key("\\u005am9v"), Ok(b"foo".to_vec()), "JSON escapes are decoded first");
+
+    for invalid_base64 in
         ["Z", "Zg=", "Zg===", "Z===", "====", "Zm9v=", "Zg==Zg==", "Zm!v", "+_+_", "Zm9vZ", "é"]
     {
-        assert!(key(bad).is_err(), "{bad}");
+        assert!(parse_key(invalid_base64).is_err(), "{invalid_base64}");
     }
+
     for len in 0..50 {
         let bytes: Vec<u8> = (0..len).map(|n| (n * 37 + 11) as u8).collect();
-        let mut text = Vec::new();
-        mainstay_types::base64::encode_into(&bytes, &mut text);
-        assert_eq!(key(std::str::from_utf8(&text).expect("text")), Ok(bytes));
+        let mut base64 = Vec::new();
+        mainstay_types::base64::encode_into(&bytes, &mut base64);
+        assert_eq!(parse_key(std::str::from_utf8(&base64).expect("base64 is ASCII")), Ok(bytes));
     }
 }
 
 #[test]
-fn enumerations_are_names_or_numbers() {
-    let range = |text: &str| message::<pb::RangeRequest>(RANGE, text).expect(text);
-    assert_eq!(range(r#"{"sort_order":"DESCEND"}"#).sort_order, 2);
-    assert_eq!(range(r#"{"sortOrder":1,"sortTarget":"MOD"}"#).sort_target, 3);
-    assert_eq!(range(r#"{"sort_order":77}"#).sort_order, 77);
-    // etcd ignores unknown names of enumerations.
-    assert_eq!(range(r#"{"sort_order":"UPWARD"}"#).sort_order, 0);
-    assert!(!refused(RANGE, r#"{"sort_order":true}"#).is_empty());
-    assert!(!refused(RANGE, r#"{"sort_order":4294967296}"#).is_empty());
-    let text = r#"{"create_request":{"key":"YQ==","filters":["NODELETE",0,"?"]}}"#;
-    let watch: pb::WatchRequest = message(WATCH, text).expect("a watch");
-    let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = watch.request_union else {
-        panic!("a watch to create");
+fn json_enum_accepts_name_or_number() {
+    let parse_range = |json: &str| parse_request::<pb::RangeRequest>(RANGE, json).expect(json);
+    assert_eq!(parse_range(r#"{"sort_order":"DESCEND"}"#).sort_order, 2);
+    assert_eq!(parse_range(r#"{"sortOrder":1,"sortTarget":"MOD"}"#).sort_target, 3);
+    assert_eq!(parse_range(r#"{"sort_order":77}"#).sort_order, 77);
+    // etcd ignores unknown enum names.
+    assert_eq!(parse_range(r#"{"sort_order":"UPWARD"}"#).sort_order, 0);
+    assert!(!parse_error(RANGE, r#"{"sort_order":true}"#).is_empty());
+    assert!(!parse_error(RANGE, r#"{"sort_order":4294967296}"#).is_empty());
+
+    let json = r#"{"create_request":{"key":"YQ==","filters":["NODELETE",0,"?"]}}"#;
+    let watch: pb::WatchRequest = parse_request(WATCH, json).expect("valid watch request");
+    let Some(pb::watch_request::RequestUnion::CreateRequest(create_request)) = watch.request_union
+    else {
+        panic!("expected a create request");
     };
-    assert_eq!(create.filters, [1, 0]);
+    assert_eq!(create_request.filters, [1, 0]);
 }
 
 #[test]
-fn unknown_fields_are_passed_over_whatever_they_hold() {
-    let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
-    for unknown in ["1", "\"x\"", "null", "[1,{}]", "{\"a\":{\"b\":[]}}", "1e999", &deep] {
-        let text = format!("{{\"nope\":{unknown},\"key\":\"YQ==\",\"[ext]\":1}}");
-        let range: pb::RangeRequest = message(RANGE, &text).expect("passed over");
+fn unknown_json_fields_are_ignored_regardless_of_value() {
+    let nested_arrays = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
+    for value in ["1", "\"x\"", "null", "[1,{}]", "{\"a\":{\"b\":[]}}", "1e999", &nested_arrays] {
+        let json = format!("{{\"nope\":{value},\"key\":\"YQ==\",\"[ext]\":1}}");
+        let range: pb::RangeRequest =
+            parse_request(RANGE, &json).expect("unknown fields are ignored");
         assert_eq!(&range.key[..], b"a");
     }
 }
 
 #[test]
-fn fields_may_not_be_given_twice() {
-    assert!(refused(PUT, r#"{"key":"YQ==","key":"YQ=="}"#).contains("duplicate field"));
-    assert!(refused(RANGE, r#"{"range_end":"YQ==","rangeEnd":"YQ=="}"#).contains("duplicate"));
-    assert!(message::<pb::PutRequest>(PUT, r#"{"key":null,"key":"YQ=="}"#).is_ok());
-    let two = r#"{"compare":[{"version":"0","value":"YQ=="}]}"#;
-    assert!(refused(TXN, two).contains("oneof"));
-    let zero = r#"{"compare":[{"key":"YQ==","version":"0"}]}"#;
-    let txn: pb::TxnRequest = message(TXN, zero).expect("a transaction");
-    let union = &txn.compare[0].target_union;
-    assert_eq!(union, &Some(pb::compare::TargetUnion::Version(0)), "zero, and there");
+fn json_to_proto_rejects_duplicate_field_or_oneof() {
+    assert!(parse_error(PUT, r#"{"key":"YQ==","key":"YQ=="}"#).contains("duplicate field"));
+    assert!(parse_error(RANGE, r#"{"range_end":"YQ==","rangeEnd":"YQ=="}"#).contains("duplicate"));
+    assert!(parse_request::<pb::PutRequest>(PUT, r#"{"key":null,"key":"YQ=="}"#).is_ok());
+
+    let conflicting_oneof = r#"{"compare":[{"version":"0","value":"YQ=="}]}"#;
+    assert!(parse_error(TXN, conflicting_oneof).contains("oneof"));
 }
 
 #[test]
-fn other_texts_are_refused() {
-    for text in [
+fn json_to_proto_keeps_zero_value_in_oneof() {
+    let json = r#"{"compare":[{"key":"YQ==","version":"0"}]}"#;
+    let txn: pb::TxnRequest = parse_request(TXN, json).expect("valid transaction");
+    let target = &txn.compare[0].target_union;
+    assert_eq!(target, &Some(pb::compare::TargetUnion::Version(0)), "zero still sets the oneof");
+}
+
+#[test]
+fn json_to_proto_rejects_invalid_syntax_and_wrong_types() {
+    for json in [
         "",
         "null",
         "[]",
@@ -174,9 +191,10 @@ fn other_texts_are_refused() {
         "{,}",
         "{\"a\":01}",
     ] {
-        assert!(!refused(RANGE, text).is_empty(), "{text}");
+        assert!(!parse_error(RANGE, json).is_empty(), "{json}");
     }
-    for text in [
+
+    for json in [
         "{\"compare\":{}}",
         "{\"compare\":[null]}",
         "{\"compare\":[[]]}",
@@ -184,104 +202,125 @@ fn other_texts_are_refused() {
         "{\"success\":[{\"request_put\":[]}]}",
         "{\"success\":[{\"request_put\":\"\"}]}",
     ] {
-        assert!(!refused(TXN, text).is_empty(), "{text}");
+        assert!(!parse_error(TXN, json).is_empty(), "{json}");
     }
-    let not_utf8 = b"{\"key\":\"\xff\"}";
-    assert!(read(&request_type(RANGE), not_utf8, 100).is_err());
+
+    let invalid_utf8 = b"{\"key\":\"\xff\"}";
+    assert!(read(&request_type(RANGE), invalid_utf8, 100).is_err());
 }
 
 #[test]
-fn nesting_and_length_are_bounded() {
-    let nested = |levels: usize| {
-        let head = r#"{"success":[{"request_txn":"#.repeat(levels);
-        format!("{head}{{}}{}", "}]}".repeat(levels))
+fn json_to_proto_limits_nesting_depth() {
+    let build_nested_txn = |levels: usize| {
+        let prefix = r#"{"success":[{"request_txn":"#.repeat(levels);
+        format!("{prefix}{{}}{}", "}]}".repeat(levels))
     };
-    assert!(message::<pb::TxnRequest>(TXN, &nested(40)).is_ok());
-    assert!(refused(TXN, &nested(50)).contains("recursion"));
-    assert!(refused(TXN, &nested(100_000)).contains("recursion"));
-    let long = format!("{{\"key\":\"{}\"}}", "QUFB".repeat(100));
+    assert!(parse_request::<pb::TxnRequest>(TXN, &build_nested_txn(40)).is_ok());
+    assert!(parse_error(TXN, &build_nested_txn(50)).contains("recursion"));
+    assert!(parse_error(TXN, &build_nested_txn(100_000)).contains("recursion"));
+}
+
+#[test]
+fn json_to_proto_limits_message_length() {
+    let long_json = format!("{{\"key\":\"{}\"}}", "QUFB".repeat(100));
     let descriptor = &request_type(RANGE);
-    let len = read(descriptor, long.as_bytes(), 1000).expect("short enough").len();
-    assert_eq!(len, 303);
-    assert!(read(descriptor, long.as_bytes(), len).is_ok());
+    let message_len = read(descriptor, long_json.as_bytes(), 1000).expect("within the limit").len();
+    assert_eq!(message_len, 303);
+    assert!(read(descriptor, long_json.as_bytes(), message_len).is_ok());
     assert_eq!(
-        read(descriptor, long.as_bytes(), len - 1),
-        Err(ReadError::TooLong { max: len - 1 })
+        read(descriptor, long_json.as_bytes(), message_len - 1),
+        Err(ReadError::TooLong { max: message_len - 1 })
     );
-    // A short JSON text can become a long message.
+
+    // The encoded message can be longer than its JSON.
     let filters = vec!["-1"; 1000].join(",");
-    let text = format!("{{\"create_request\":{{\"filters\":[{filters}]}}}}");
-    let read = read(&request_type(WATCH), text.as_bytes(), text.len());
-    assert_eq!(read, Err(ReadError::TooLong { max: text.len() }));
+    let json = format!("{{\"create_request\":{{\"filters\":[{filters}]}}}}");
+    let result = read(&request_type(WATCH), json.as_bytes(), json.len());
+    assert_eq!(result, Err(ReadError::TooLong { max: json.len() }));
 }
 
 fn to_json(path: &str, message: &impl Message) -> String {
-    let mut out = Vec::new();
-    write(&response_type(path), &message.encode_to_vec(), &mut out).expect("a message");
-    String::from_utf8(out).expect("text")
+    let mut json = Vec::new();
+    write(&response_type(path), &message.encode_to_vec(), &mut json).expect("valid message");
+    String::from_utf8(json).expect("JSON is UTF-8")
 }
 
-#[test]
-fn answers_leave_zeros_out_and_quote_long_integers() {
-    let header = |revision| {
-        Some(pb::ResponseHeader {
-            cluster_id: u64::MAX,
-            member_id: 1,
-            revision,
-            ..Default::default()
-        })
-    };
-    let kv = KeyValue {
+fn response_header(revision: i64) -> pb::ResponseHeader {
+    pb::ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision, ..Default::default() }
+}
+
+fn sample_key_value() -> KeyValue {
+    KeyValue {
         key: "foo".into(),
         create_revision: 2,
         mod_revision: 3,
         version: 1,
         value: vec![0xfb, 0xff].into(),
         lease: -1,
-    };
-    let range = pb::RangeResponse {
-        header: header(3),
-        kvs: vec![kv.clone(), KeyValue::default()],
+    }
+}
+
+#[test]
+fn proto_to_json_omits_zero_values_and_quotes_64_bit_integers() {
+    let range_response = pb::RangeResponse {
+        header: Some(response_header(3)),
+        kvs: vec![sample_key_value(), KeyValue::default()],
         more: true,
         count: 2,
     };
     assert_eq!(
-        to_json(RANGE, &range),
+        to_json(RANGE, &range_response),
         concat!(
             r#"{"header":{"cluster_id":"18446744073709551615","member_id":"1","revision":"3"},"#,
             r#""kvs":[{"key":"Zm9v","create_revision":"2","mod_revision":"3","version":"1","#,
             r#""value":"+/8=","lease":"-1"},{}],"more":true,"count":"2"}"#
         )
     );
+
     assert_eq!(to_json(PUT, &pb::PutResponse::default()), "{}");
-    let hash = pb::HashKvResponse { hash: 4_000_000_000, ..Default::default() };
-    assert_eq!(to_json("/etcdserverpb.Maintenance/HashKV", &hash), r#"{"hash":4000000000}"#);
-    let event = |kind| mainstay_proto::mvccpb::Event { r#type: kind, kv: None, prev_kv: None };
-    let events = pb::WatchResponse {
-        events: vec![event(0), event(1), event(9)],
+    let hash_response = pb::HashKvResponse { hash: 4_000_000_000, ..Default::default() };
+    assert_eq!(
+        to_json("/etcdserverpb.Maintenance/HashKV", &hash_response),
+        r#"{"hash":4000000000}"#
+    );
+}
+
+#[test]
+fn proto_to_json_escapes_strings_and_writes_enum_names() {
+    let make_event = |kind| mainstay_proto::mvccpb::Event { r#type: kind, kv: None, prev_kv: None };
+    let response = pb::WatchResponse {
+        events: vec![make_event(0), make_event(1), make_event(9)],
         cancel_reason: "a\"b\\\n\u{1}é".into(),
         ..Default::default()
     };
     assert_eq!(
-        to_json(WATCH, &events),
+        to_json(WATCH, &response),
         r#"{"cancel_reason":"a\"b\\\n\u0001é","events":[{},{"type":"DELETE"},{"type":9}]}"#
     );
-    let members = pb::MemberListResponse {
+}
+
+#[test]
+fn proto_to_json_uses_original_field_names() {
+    let response = pb::MemberListResponse {
         members: vec![pb::Member {
             id: 5,
             peer_ur_ls: vec!["http://a".into()],
             ..Default::default()
         }],
-        header: header(0),
+        header: Some(response_header(0)),
     };
-    let text = to_json("/etcdserverpb.Cluster/MemberList", &members);
-    assert!(text.ends_with(r#""members":[{"ID":"5","peerURLs":["http://a"]}]}"#), "{text}");
-    let cut = &kv.encode_to_vec()[..4];
-    assert!(write(&response_type(RANGE), cut, &mut Vec::new()).is_err());
+    let json = to_json("/etcdserverpb.Cluster/MemberList", &response);
+    assert!(json.ends_with(r#""members":[{"ID":"5","peerURLs":["http://a"]}]}"#), "{json}");
 }
 
 #[test]
-fn written_messages_are_read_back() {
+fn proto_to_json_rejects_truncated_message() {
+    let truncated_message = &sample_key_value().encode_to_vec()[..4];
+    assert!(write(&response_type(RANGE), truncated_message, &mut Vec::new()).is_err());
+}
+
+#[test]
+fn put_request_round_trips_through_json() {
     let put = pb::PutRequest {
         key: "k".into(),
         value: (0..=255u8).collect::<Vec<_>>().into(),
@@ -289,64 +328,73 @@ fn written_messages_are_read_back() {
         prev_kv: true,
         ..Default::default()
     };
-    let mut text = Vec::new();
+
+    let mut json = Vec::new();
     let descriptor = &request_type(PUT);
-    write(descriptor, &put.encode_to_vec(), &mut text).expect("a message");
-    assert_eq!(read(descriptor, &text, 1000).expect("what was written"), put.encode_to_vec());
+    write(descriptor, &put.encode_to_vec(), &mut json).expect("valid message");
+    assert_eq!(read(descriptor, &json, 1000).expect("valid JSON"), put.encode_to_vec());
 }
 
 #[test]
-fn a_stream_is_cut_at_the_ends_of_objects() {
-    let text = " {\"a\":\"}\\\"{\"}\n{}[";
-    for step in 1..text.len() {
-        let mut values = ObjectSplitter::default();
-        let mut found = Vec::new();
-        'pieces: for piece in text.as_bytes().chunks(step) {
-            values.add(piece);
+fn object_splitter_finds_boundaries_for_any_chunk_size() {
+    let json = " {\"a\":\"}\\\"{\"}\n{}[";
+    for chunk_len in 1..json.len() {
+        let mut splitter = ObjectSplitter::default();
+        let mut objects = Vec::new();
+        'chunks: for chunk in json.as_bytes().chunks(chunk_len) {
+            splitter.add(chunk);
             loop {
-                match values.next_object() {
+                match splitter.next_object() {
                     NextObject::Object(object) => {
-                        found.push(String::from_utf8_lossy(&object).into_owned())
+                        objects.push(String::from_utf8_lossy(&object).into_owned())
                     }
                     NextObject::Incomplete { .. } => break,
                     NextObject::NotAnObject => {
-                        found.push("?".into());
-                        break 'pieces;
+                        objects.push("?".into());
+                        break 'chunks;
                     }
                 }
             }
         }
-        assert_eq!(found, ["{\"a\":\"}\\\"{\"}", "{}", "?"], "{step}");
+        assert_eq!(objects, ["{\"a\":\"}\\\"{\"}", "{}", "?"], "{chunk_len}");
     }
-    let mut values = ObjectSplitter::default();
-    values.add(b" \n");
-    assert_eq!(values.next_object(), NextObject::Incomplete { begun: false });
-    assert_eq!(values.buffered_bytes(), 0);
-    values.add(b"{");
-    assert_eq!(values.next_object(), NextObject::Incomplete { begun: true });
 }
 
 #[test]
-fn a_long_object_is_cut_whole_and_nothing_after_it() {
-    let long = format!("{{\"a\":\"{}\\\"}}\",\"b\":[{{}}]}}", "x}{".repeat(60_000));
-    let text = format!("{long} {{}}{long}");
-    for step in [1_000, 32_768, 50_000, text.len()] {
-        let mut values = ObjectSplitter::default();
-        let mut found = Vec::new();
-        let mut added = 0;
-        for piece in text.as_bytes().chunks(step) {
-            values.add(piece);
-            added += piece.len();
-            while let NextObject::Object(object) = values.next_object() {
-                found.push(object);
+fn object_splitter_discards_whitespace_and_reports_partial_object() {
+    let mut splitter = ObjectSplitter::default();
+    splitter.add(b" \n");
+    assert_eq!(splitter.next_object(), NextObject::Incomplete { begun: false });
+    assert_eq!(splitter.buffered_bytes(), 0);
+
+    splitter.add(b"{");
+    assert_eq!(splitter.next_object(), NextObject::Incomplete { begun: true });
+}
+
+#[test]
+fn object_splitter_reassembles_objects_spanning_segments() {
+    let long_object = format!("{{\"a\":\"{}\\\"}}\",\"b\":[{{}}]}}", "x}{".repeat(60_000));
+    let json = format!("{long_object} {{}}{long_object}");
+
+    for chunk_len in [1_000, 32_768, 50_000, json.len()] {
+        let mut splitter = ObjectSplitter::default();
+        let mut objects = Vec::new();
+        let mut added_len = 0;
+        for chunk in json.as_bytes().chunks(chunk_len) {
+            splitter.add(chunk);
+            added_len += chunk.len();
+            while let NextObject::Object(object) = splitter.next_object() {
+                objects.push(object);
             }
-            let given: usize = found.iter().map(|object| object.len()).sum();
-            assert!(
-                values.buffered_bytes() + given + 1 >= added
-                    && values.buffered_bytes() + given <= added
-            );
+
+            let returned_len: usize = objects.iter().map(|object| object.len()).sum();
+            // Only the single space between the objects may be discarded.
+            let accounted_len = splitter.buffered_bytes() + returned_len;
+            assert!(accounted_len + 1 >= added_len);
+            assert!(accounted_len <= added_len);
         }
-        assert_eq!(found, [long.as_bytes(), b"{}", long.as_bytes()], "{step}");
-        assert_eq!(values.buffered_bytes(), 0);
+
+        assert_eq!(objects, [long_object.as_bytes(), b"{}", long_object.as_bytes()], "{chunk_len}");
+        assert_eq!(splitter.buffered_bytes(), 0);
     }
 }
