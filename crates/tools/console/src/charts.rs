@@ -1,5 +1,5 @@
-//! Charts as SVG. The content security policy allows no style attribute, so sizes are attributes of
-//! shapes, and colours are classes.
+//! SVG charts. The content security policy forbids `style` attributes, so sizes are set with shape
+//! attributes and colors with CSS classes.
 
 use std::fmt::Write as _;
 
@@ -9,159 +9,254 @@ use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb as pb;
 use maud::{Markup, html};
 
-use crate::parts::link_of;
-use crate::query::Query;
+use crate::components::cell_link;
+use crate::query::PageQuery;
 
-/// Moments at which the cursor shows values.
-const STEPS: usize = 100;
-/// Number of the colours `s0`, `s1` and so on.
-const COLORS: usize = 6;
-/// Width of a treemap in its heights, by which tiles are made square.
-const TREEMAP_ASPECT: f64 = 3.0;
+/// Number of intervals on the time axis, for the cursor's values and for heatmap cells.
+const TIME_STEPS: usize = 100;
+/// Number of color classes in the stylesheet: `s0`, `s1` and so on.
+const COLOR_COUNT: usize = 6;
+/// Width of a treemap divided by its height. The layout needs it to make tiles nearly square.
+const TREEMAP_ASPECT_RATIO: f64 = 3.0;
 
-/// What a chart shows of a period with a length in seconds, and its unit.
-pub(crate) struct Measure {
+/// A quantity that a line chart plots over time.
+pub(crate) struct ChartMetric {
     pub(crate) title: &'static str,
+    /// Computes the value from a period and its length in seconds.
     pub(crate) value: fn(&pb::Period, f64) -> Option<f64>,
+    /// Attaches the unit to a value for display.
     pub(crate) unit: fn(f64) -> Cell,
 }
 
-/// The time that all charts of a page show.
-pub(crate) struct Axis {
-    start: i64,
-    end: i64,
+/// The time range shared by all charts of a page, in milliseconds since the Unix epoch.
+pub(crate) struct TimeAxis {
+    start_ms: i64,
+    end_ms: i64,
 }
 
-fn percent(part: f64) -> String {
-    format!("{:.2}%", part * 100.0)
+fn format_percent(fraction: f64) -> String {
+    format!("{:.2}%", fraction * 100.0)
 }
 
-impl Axis {
-    /// Begins with the first period, so that a young cluster fills its charts.
-    pub(crate) fn of(state: &State) -> Axis {
-        let activities = || state.members.iter().map(|it| &it.activity);
-        let end = activities().map(|it| it.until).max().unwrap_or_default();
-        let first = activities()
-            .filter_map(|it| it.periods.first())
-            .map(|it| it.start)
+impl TimeAxis {
+    /// Starts the axis at the first recorded period, so that a new cluster fills its charts.
+    pub(crate) fn from_state(state: &State) -> TimeAxis {
+        let activities = || state.members.iter().map(|member| &member.activity);
+        let end_ms = activities().map(|activity| activity.until).max().unwrap_or_default();
+        let first_period_ms = activities()
+            .filter_map(|activity| activity.periods.first())
+            .map(|period| period.start)
             .min()
-            .unwrap_or(end);
-        Axis { start: first.clamp(end - i64::from(state.span.seconds) * 1000, end - 1000), end }
+            .unwrap_or(end_ms);
+
+        let span_ms = i64::from(state.span.seconds) * 1000;
+        TimeAxis { start_ms: first_period_ms.clamp(end_ms - span_ms, end_ms - 1000), end_ms }
     }
 
-    fn part(&self, time: i64) -> f64 {
-        (time.saturating_sub(self.start) as f64 / (self.end - self.start) as f64).clamp(0.0, 1.0)
+    /// Returns the position of `time_ms` on the axis, from 0 to 1.
+    fn position(&self, time_ms: i64) -> f64 {
+        let offset_ms = time_ms.saturating_sub(self.start_ms);
+        (offset_ms as f64 / (self.end_ms - self.start_ms) as f64).clamp(0.0, 1.0)
     }
 
-    fn labels(&self) -> Markup {
-        html! { div.times { span { (time(self.start)) } span { (time(self.start.midpoint(self.end))) } span { (time(self.end)) } } }
+    fn render_labels(&self) -> Markup {
+        html! {
+            div.times {
+                span { (time(self.start_ms)) }
+                span { (time(self.start_ms.midpoint(self.end_ms))) }
+                span { (time(self.end_ms)) }
+            }
+        }
     }
 
-    /// Returns a line for each member, with a mark at each of `events`.
-    pub(crate) fn chart(&self, state: &State, measure: &Measure, events: &[Entry]) -> Markup {
-        let points = |periods: &[pb::Period]| -> Vec<Point> {
-            // The period that has just begun has no rates yet.
-            let whole = periods.iter().filter(|it| it.end.abs_diff(it.start) >= 900);
-            whole
-                .map(|it| {
-                    (
-                        self.part(it.start),
-                        self.part(it.end),
-                        (measure.value)(it, it.end.abs_diff(it.start) as f64 / 1000.0),
-                    )
-                })
-                .collect()
-        };
-        let lines: Vec<_> =
-            state.members.iter().map(|member| (member, points(&member.activity.periods))).collect();
-        let highest = lines.iter().flat_map(|it| &it.1).filter_map(|it| it.2).reduce(f64::max);
-        let top = round_up(highest.unwrap_or_default());
-        let text = |value: Option<f64>| Cell::from(value.map(measure.unit)).text();
-        let at_step = |points: &[Point], step: usize| {
-            points
-                .iter()
-                .find(|it| (it.0..=it.1).contains(&((step as f64 + 0.5) / STEPS as f64)))?
-                .2
-        };
+    fn compute_points(&self, periods: &[pb::Period], metric: &ChartMetric) -> Vec<ChartPoint> {
+        periods
+            .iter()
+            // A period that has only just started is too short for a meaningful rate.
+            .filter(|period| period.end.abs_diff(period.start) >= 900)
+            .map(|period| ChartPoint {
+                start: self.position(period.start),
+                end: self.position(period.end),
+                value: (metric.value)(period, period.end.abs_diff(period.start) as f64 / 1000.0),
+            })
+            .collect()
+    }
+
+    /// Renders a chart with one line per member and a vertical marker for each of `events`.
+    pub(crate) fn render_line_chart(
+        &self,
+        state: &State,
+        metric: &ChartMetric,
+        events: &[Entry],
+    ) -> Markup {
+        let series: Vec<_> = state
+            .members
+            .iter()
+            .map(|member| (member, self.compute_points(&member.activity.periods, metric)))
+            .collect();
+        let max_value = series
+            .iter()
+            .flat_map(|(_, points)| points)
+            .filter_map(|point| point.value)
+            .reduce(f64::max);
+        let axis_max = round_up_axis_max(max_value.unwrap_or_default());
+        let format_value = |value: Option<f64>| Cell::from(value.map(metric.unit)).text();
+
         html! {
             figure.card.chart {
-                div.head { h2 { (measure.title) } span.moment.faint {} }
-                @if highest.is_none() { p.empty { "No data for this period." } } @else {
+                div.head { h2 { (metric.title) } span.moment.faint {} }
+                @if max_value.is_none() {
+                    p.empty { "No data for this period." }
+                } @else {
                     div.plot {
-                        div.scale { span { (text(Some(top))) } span { (text(Some(top / 2.0))) } span { "0" } }
-                        svg viewBox="0 0 1000 100" preserveAspectRatio="none" data-start=(self.start) data-end=(self.end) role="img" aria-label=(measure.title) {
+                        div.scale {
+                            span { (format_value(Some(axis_max))) }
+                            span { (format_value(Some(axis_max / 2.0))) }
+                            span { "0" }
+                        }
+                        svg viewBox="0 0 1000 100" preserveAspectRatio="none"
+                            data-start=(self.start_ms) data-end=(self.end_ms)
+                            role="img" aria-label=(metric.title)
+                        {
                             path.grid d="M0 0H1000M0 50H1000M0 100H1000" {}
-                            @for event in events.iter().filter(|it| it.time > self.start) {
-                                path.event d={ "M" (self.part(event.time) * 1000.0) " 0V100" } { title { (time(event.time)) " " (one_line(&event.text)) } }
-                            }
-                            @for (number, (_, points)) in lines.iter().enumerate() {
-                                @let (line, area) = paths(points, top);
-                                g class={ "s" (number % COLORS) } { path.area d=(area) {} path.line d=(line) {} }
+                            (self.render_event_markers(events))
+                            @for (index, (_, points)) in series.iter().enumerate() {
+                                @let (line, area) = build_svg_paths(points, axis_max);
+                                g class={ "s" (index % COLOR_COUNT) } {
+                                    path.area d=(area) {}
+                                    path.line d=(line) {}
+                                }
                             }
                             rect.cursor y="0" height="100" width="0" {}
                         }
-                        (self.labels())
+                        (self.render_labels())
                     }
-                    ul.legend { @for (number, (member, points)) in lines.iter().enumerate() {
-                        @let last = text(points.last().and_then(|it| it.2));
-                        li class={ "s" (number % COLORS) } {
-                            (one_line(&member.name)) " "
-                            b data-last=(last) data-values=((0..STEPS).map(|step| text(at_step(points, step))).collect::<Vec<_>>().join("|")) { (last) }
+                    ul.legend {
+                        @for (index, (member, points)) in series.iter().enumerate() {
+                            @let last_value = points.last().and_then(|point| point.value);
+                            @let label = format_value(last_value);
+                            @let cursor_labels = (0..TIME_STEPS)
+                                .map(|step| format_value(value_at_step(points, step)))
+                                .collect::<Vec<_>>()
+                                .join("|");
+                            li class={ "s" (index % COLOR_COUNT) } {
+                                (one_line(&member.name)) " "
+                                b data-last=(label) data-values=(cursor_labels) { (label) }
+                            }
                         }
-                    } }
+                    }
                 }
             }
         }
     }
 
-    /// Returns a row for each busy group of keys, which is darker where it had more requests.
-    pub(crate) fn heat(&self, query: &Query, state: &State) -> Markup {
-        let mut rows = traffic::heat(state, (self.start, self.end), STEPS);
-        rows.truncate(10);
-        let highest = rows.iter().flat_map(|it| &it.1).copied().fold(1.0, f64::max);
+    fn render_event_markers(&self, events: &[Entry]) -> Markup {
         html! {
-            @if rows.is_empty() { p.empty { "No data for this period." } } @else {
+            @for event in events.iter().filter(|event| event.time > self.start_ms) {
+                path.event d={ "M" (self.position(event.time) * 1000.0) " 0V100" } {
+                    title { (time(event.time)) " " (one_line(&event.text)) }
+                }
+            }
+        }
+    }
+
+    /// Renders one row for each of the busiest prefixes. Darker cells mean more requests.
+    pub(crate) fn render_heatmap(&self, query: &PageQuery, state: &State) -> Markup {
+        let mut rows = traffic::heat(state, (self.start_ms, self.end_ms), TIME_STEPS);
+        rows.truncate(10);
+        let max_rate = rows.iter().flat_map(|(_, rates)| rates).copied().fold(1.0, f64::max);
+
+        html! {
+            @if rows.is_empty() {
+                p.empty { "No data for this period." }
+            } @else {
                 div.lanes {
                     @for (prefix, rates) in rows {
                         @let name = Cell::Prefix(prefix);
-                        a.name href=[link_of(query, &name)] { (name.text()) }
-                        svg.s0 data-start=(self.start) data-end=(self.end) viewBox="0 0 1000 10" preserveAspectRatio="none" {
-                            @for (step, rate) in rates.iter().enumerate().filter(|it| *it.1 > 0.0) {
-                                rect x=(step * 10) width="10" height="10" opacity=(format!("{:.2}", 0.08 + 0.92 * (rate / highest).sqrt())) { title { (Cell::Rate(*rate).text()) " per second" } }
+                        @let busy_steps = rates.iter().enumerate().filter(|(_, rate)| **rate > 0.0);
+                        @let mean_rate = rates.iter().sum::<f64>() / TIME_STEPS as f64;
+                        a.name href=[cell_link(query, &name)] { (name.text()) }
+                        svg.s0 data-start=(self.start_ms) data-end=(self.end_ms)
+                            viewBox="0 0 1000 10" preserveAspectRatio="none"
+                        {
+                            @for (step, rate) in busy_steps {
+                                @let opacity = 0.08 + 0.92 * (rate / max_rate).sqrt();
+                                rect x=(step * 10) width="10" height="10"
+                                    opacity=(format!("{opacity:.2}"))
+                                {
+                                    title { (Cell::Rate(*rate).text()) " per second" }
+                                }
                             }
                             rect.cursor y="0" height="10" width="0" {}
                         }
-                        span.number { (Cell::Rate(rates.iter().sum::<f64>() / STEPS as f64).text()) "/s" }
+                        span.number { (Cell::Rate(mean_rate).text()) "/s" }
                     }
-                    span {} (self.labels())
+                    span {}
+                    (self.render_labels())
                 }
             }
         }
     }
 
-    /// Returns a row for each member, with its time as the leader and its events.
-    pub(crate) fn lanes(&self, state: &State, events: &[Entry]) -> Markup {
-        let elections: Vec<_> = events.iter().filter(|it| it.kind == EventKind::Election).collect();
+    /// Renders one timeline per member, showing its events and when it was the leader.
+    pub(crate) fn render_member_timelines(&self, state: &State, events: &[Entry]) -> Markup {
+        let elections: Vec<_> =
+            events.iter().filter(|event| event.kind == EventKind::Election).collect();
+
         html! {
             div.lanes {
                 @for member in &state.members {
-                    @let first = member.activity.periods.first().filter(|it| it.is_leader && elections.first().is_none_or(|first| first.time > it.end));
-                    @let ends = elections.iter().map(|it| it.time).chain([self.end]);
-                    @let starts = [(self.start, first.is_some())].into_iter().chain(elections.iter().map(|it| (it.time, it.member == member.name)));
+                    @let is_initial_leader = member.activity.periods.first().is_some_and(|period| {
+                        period.is_leader
+                            && elections.first().is_none_or(|election| election.time > period.end)
+                    });
                     b { (one_line(&member.name)) }
                     svg {
-                        @for ((start, _), end) in starts.zip(ends).filter(|it| it.0.1) {
-                            rect.s0.leader x=(percent(self.part(start))) y="25%" width=(percent(self.part(end) - self.part(start))) height="50%" { title { "leader" } }
-                        }
-                        @for event in events.iter().filter(|it| it.member == member.name) {
-                            circle class=(event_color(event.kind)) cx=(percent(self.part(event.time))) cy="50%" r="5" { title { (time(event.time)) " " (one_line(&event.text)) } }
+                        (self.render_leader_terms(&member.name, is_initial_leader, &elections))
+                        @for event in events.iter().filter(|event| event.member == member.name) {
+                            circle class=(event_color(event.kind))
+                                cx=(format_percent(self.position(event.time))) cy="50%" r="5"
+                            {
+                                title { (time(event.time)) " " (one_line(&event.text)) }
+                            }
                         }
                     }
                     span.faint { (member.role()) }
                 }
-                span {} (self.labels())
+                span {}
+                (self.render_labels())
             }
-            ul.legend { li.s0 { "leader, election" } li.s3 { "delay, stall, lost peer" } li.s1 { "other event" } }
+            ul.legend {
+                li.s0 { "leader, election" }
+                li.s3 { "delay, stall, lost peer" }
+                li.s1 { "other event" }
+            }
+        }
+    }
+
+    /// Renders a bar for each interval between elections in which the member was the leader.
+    fn render_leader_terms(
+        &self,
+        member_name: &str,
+        is_initial_leader: bool,
+        elections: &[&Entry],
+    ) -> Markup {
+        let term_starts = [(self.start_ms, is_initial_leader)].into_iter().chain(
+            elections.iter().map(|election| (election.time, election.member == member_name)),
+        );
+        let term_ends = elections.iter().map(|election| election.time).chain([self.end_ms]);
+
+        html! {
+            @for ((start_ms, is_leader), end_ms) in term_starts.zip(term_ends) {
+                @if is_leader {
+                    @let width = self.position(end_ms) - self.position(start_ms);
+                    rect.s0.leader x=(format_percent(self.position(start_ms))) y="25%"
+                        width=(format_percent(width)) height="50%"
+                    {
+                        title { "leader" }
+                    }
+                }
+            }
         }
     }
 }
@@ -174,62 +269,102 @@ fn event_color(kind: EventKind) -> &'static str {
     }
 }
 
-/// The start and the end of a period as parts of the axis, and its value.
-type Point = (f64, f64, Option<f64>);
+/// The value of a metric in one period. `start` and `end` are axis positions from 0 to 1.
+struct ChartPoint {
+    start: f64,
+    end: f64,
+    value: Option<f64>,
+}
 
-/// Returns the outlines of a line and of the area below it. Both have gaps where values are missing.
-fn paths(points: &[Point], top: f64) -> (String, String) {
+/// Returns the value of the period that contains the middle of time step `step`.
+fn value_at_step(points: &[ChartPoint], step: usize) -> Option<f64> {
+    let position = (step as f64 + 0.5) / TIME_STEPS as f64;
+    points.iter().find(|point| (point.start..=point.end).contains(&position))?.value
+}
+
+/// Returns the SVG path data of a line and of the area below it. Missing values leave gaps.
+fn build_svg_paths(points: &[ChartPoint], axis_max: f64) -> (String, String) {
+    let are_connected = |point: &ChartPoint, next_point: &ChartPoint| {
+        point.value.is_some() && next_point.value.is_some() && next_point.start - point.end < 0.02
+    };
+
     let mut line = String::new();
     let mut area = String::new();
-    for run in points.chunk_by(|a, b| a.2.is_some() && b.2.is_some() && b.0 - a.1 < 0.02) {
-        let first = run[0];
-        let last = run[run.len() - 1];
-        let corners = [(first.0, first.2)]
+    for segment in points.chunk_by(are_connected) {
+        let first_point = &segment[0];
+        let last_point = &segment[segment.len() - 1];
+        let vertices = [(first_point.start, first_point.value)]
             .into_iter()
-            .chain(run.iter().map(|it| (it.0.midpoint(it.1), it.2)))
-            .chain([(last.1, last.2)]);
-        let corners: String = corners
+            .chain(segment.iter().map(|point| (point.start.midpoint(point.end), point.value)))
+            .chain([(last_point.end, last_point.value)]);
+        let coordinates: String = vertices
             .filter_map(|(x, value)| {
-                Some(format!(" {:.1},{:.1}", x * 1000.0, 100.0 - value? / top * 100.0))
+                Some(format!(" {:.1},{:.1}", x * 1000.0, 100.0 - value? / axis_max * 100.0))
             })
             .collect();
-        if !corners.is_empty() {
-            let _ = write!(line, "M{corners}");
-            let _ =
-                write!(area, "M{:.1},100{corners} {:.1},100Z", first.0 * 1000.0, last.1 * 1000.0);
+
+        if !coordinates.is_empty() {
+            let start_x = first_point.start * 1000.0;
+            let end_x = last_point.end * 1000.0;
+            let _ = write!(line, "M{coordinates}");
+            let _ = write!(area, "M{start_x:.1},100{coordinates} {end_x:.1},100Z");
         }
     }
     (line, area)
 }
 
-/// Returns the next number whose half is round too.
-fn round_up(value: f64) -> f64 {
+/// Rounds up to an even multiple of a power of ten, so that the middle axis label is round too.
+fn round_up_axis_max(value: f64) -> f64 {
     if value <= 0.0 {
         return 2.0;
     }
-    let unit = 10f64.powf(value.log10().floor());
+
+    let magnitude = 10f64.powf(value.log10().floor());
     [2.0, 4.0, 6.0, 8.0, 10.0]
         .into_iter()
-        .map(|it| it * unit)
-        .find(|it| *it >= value)
+        .map(|factor| factor * magnitude)
+        .find(|candidate| *candidate >= value)
         .unwrap_or(value)
 }
 
-/// Returns a bar of parts of 1, each with its class.
-pub(crate) fn bar(parts: &[(&str, f64)]) -> Markup {
-    let starts = parts.iter().scan(0.0, |sum, (_, part)| Some(std::mem::replace(sum, *sum + part)));
-    html! { svg.bar { @for ((class, part), start) in parts.iter().zip(starts) { rect class=(class) x=(percent(start)) width=(percent(*part)) height="100%" {} } } }
+/// Renders a stacked bar. Each segment is a color class and a fraction of the full width.
+pub(crate) fn render_stacked_bar(segments: &[(&str, f64)]) -> Markup {
+    let mut offsets = Vec::new();
+    let mut next_offset = 0.0;
+    for (_, fraction) in segments {
+        offsets.push(next_offset);
+        next_offset += fraction;
+    }
+
+    html! {
+        svg.bar {
+            @for ((class, fraction), offset) in segments.iter().zip(offsets) {
+                rect class=(class) x=(format_percent(offset))
+                    width=(format_percent(*fraction)) height="100%" {}
+            }
+        }
+    }
 }
 
-pub(crate) fn stages(stages: &[pb::Stage], text: &str) -> Markup {
-    let total = stages.iter().map(|it| it.micros as f64).sum::<f64>().max(1.0);
-    let color =
-        |stage| STAGES.iter().find(|it| it.1 == slow::stage_name(stage)).map_or("s5", |it| it.0);
-    html! { span.share title=(text) { (bar(&stages.iter().map(|it| (color(it), it.micros as f64 / total)).collect::<Vec<_>>())) } }
+/// Renders a bar that shows how much of a request's latency each stage accounts for.
+pub(crate) fn render_stage_bar(stages: &[pb::Stage], tooltip: &str) -> Markup {
+    let total_micros = stages.iter().map(|stage| stage.micros as f64).sum::<f64>().max(1.0);
+    let stage_color = |stage| {
+        STAGE_COLORS
+            .iter()
+            .find(|(_, name)| *name == slow::stage_name(stage))
+            .map_or("s5", |(color, _)| *color)
+    };
+    let segments: Vec<_> = stages
+        .iter()
+        .map(|stage| (stage_color(stage), stage.micros as f64 / total_micros))
+        .collect();
+
+    html! { span.share title=(tooltip) { (render_stacked_bar(&segments)) } }
 }
 
-/// The colour of each stage.
-pub(crate) const STAGES: [(&str, &str); 6] = [
+/// The color class and name of each request stage.
+pub(crate) const STAGE_COLORS: [(&str, &str); 6] = [
     ("s0", "quorum"),
     ("s3", "disk"),
     ("s2", "apply"),
@@ -238,65 +373,94 @@ pub(crate) const STAGES: [(&str, &str); 6] = [
     ("s5", "other"),
 ];
 
-/// A rectangle of a treemap.
-pub(crate) struct Tile {
+pub(crate) struct TreemapTile {
     pub(crate) link: Option<String>,
     pub(crate) name: String,
     pub(crate) size: Cell,
-    /// The part of it that is history.
-    pub(crate) history: f64,
+    /// The fraction of `size` taken up by old revisions.
+    pub(crate) history_fraction: f64,
 }
 
-/// Returns tiles whose areas are their sizes. The largest must come first.
-pub(crate) fn treemap(tiles: &[Tile]) -> Markup {
+/// Renders tiles with areas proportional to their sizes. `tiles` must be sorted largest first.
+pub(crate) fn render_treemap(tiles: &[TreemapTile]) -> Markup {
     let sizes: Vec<f64> =
-        tiles.iter().map_while(|it| it.size.number().filter(|size| *size > 0.0)).collect();
+        tiles.iter().map_while(|tile| tile.size.number().filter(|size| *size > 0.0)).collect();
+
     html! {
         svg.treemap role="img" aria-label="Sizes as areas" {
-            @for (number, (tile, [x, y, width, height])) in tiles.iter().zip(squarify(&sizes)).enumerate() {
-                a href=[&tile.link] { svg x=(percent(x / TREEMAP_ASPECT)) y=(percent(y)) width=(percent(width / TREEMAP_ASPECT)) height=(percent(height)) {
-                    title { (tile.name) ": " (tile.size.text()) }
-                    rect class={ "tile s" (number % (COLORS - 1)) } width="100%" height="100%" {}
-                    rect.past y=(percent(1.0 - tile.history)) width="100%" height=(percent(tile.history)) {}
-                    rect.edge width="100%" height="100%" {}
-                    @if width > 0.2 && height > 0.14 { text x="10" y="22" { (tile.name) } text.size x="10" y="40" { (tile.size.text()) } }
-                } }
+            @for (index, (tile, bounds)) in tiles.iter().zip(squarify(&sizes)).enumerate() {
+                a href=[&tile.link] {
+                    svg x=(format_percent(bounds.x / TREEMAP_ASPECT_RATIO))
+                        y=(format_percent(bounds.y))
+                        width=(format_percent(bounds.width / TREEMAP_ASPECT_RATIO))
+                        height=(format_percent(bounds.height))
+                    {
+                        title { (tile.name) ": " (tile.size.text()) }
+                        rect class={ "tile s" (index % (COLOR_COUNT - 1)) }
+                            width="100%" height="100%" {}
+                        rect.past y=(format_percent(1.0 - tile.history_fraction))
+                            width="100%" height=(format_percent(tile.history_fraction)) {}
+                        rect.edge width="100%" height="100%" {}
+                        @if bounds.width > 0.2 && bounds.height > 0.14 {
+                            text x="10" y="22" { (tile.name) }
+                            text.size x="10" y="40" { (tile.size.text()) }
+                        }
+                    }
+                }
             }
         }
     }
 }
 
-/// Returns x, y, width and height for each size (Bruls, Huizing and van Wijk, "Squarified
-/// Treemaps").
-fn squarify(sizes: &[f64]) -> Vec<[f64; 4]> {
-    let scale = TREEMAP_ASPECT / sizes.iter().sum::<f64>();
+/// The position and size of a tile, in units of the treemap's height.
+struct TileBounds {
+    x: f64,
+    y: f64,
+    width: f64,
+    height: f64,
+}
+
+/// Lays out one tile per size (Bruls, Huizing and van Wijk, "Squarified Treemaps").
+fn squarify(sizes: &[f64]) -> Vec<TileBounds> {
+    let scale = TREEMAP_ASPECT_RATIO / sizes.iter().sum::<f64>();
     let areas: Vec<f64> = sizes.iter().map(|size| size * scale).collect();
-    let mut placed = Vec::new();
-    let mut rest = &areas[..];
-    let [mut x, mut y] = [0.0; 2];
-    while !rest.is_empty() {
-        let is_wide = TREEMAP_ASPECT - x >= 1.0 - y;
-        let side = f64::min(TREEMAP_ASPECT - x, 1.0 - y).max(1e-9);
-        let depth = |count: usize| rest[..count].iter().sum::<f64>() / side;
-        let worst = |count: usize| {
-            f64::max(rest[0] / depth(count).powi(2), depth(count).powi(2) / rest[count - 1])
+
+    let mut tiles = Vec::new();
+    let mut remaining_areas = &areas[..];
+    let mut x = 0.0;
+    let mut y = 0.0;
+    while !remaining_areas.is_empty() {
+        let is_wide = TREEMAP_ASPECT_RATIO - x >= 1.0 - y;
+        let short_side = f64::min(TREEMAP_ASPECT_RATIO - x, 1.0 - y).max(1e-9);
+        let row_depth = |count: usize| remaining_areas[..count].iter().sum::<f64>() / short_side;
+        let worst_aspect_ratio = |count: usize| {
+            let depth_squared = row_depth(count).powi(2);
+            f64::max(remaining_areas[0] / depth_squared, depth_squared / remaining_areas[count - 1])
         };
-        let count =
-            (1..rest.len()).find(|count| worst(count + 1) > worst(*count)).unwrap_or(rest.len());
-        let depth = depth(count);
-        let mut along = 0.0;
-        for length in rest[..count].iter().map(|area| area / depth) {
-            placed.push(if is_wide {
-                [x, y + along, depth, length]
+
+        // Fill a row along the short side until one more tile would make its tiles less square.
+        let count = (1..remaining_areas.len())
+            .find(|count| worst_aspect_ratio(count + 1) > worst_aspect_ratio(*count))
+            .unwrap_or(remaining_areas.len());
+        let depth = row_depth(count);
+        let mut offset = 0.0;
+        for length in remaining_areas[..count].iter().map(|area| area / depth) {
+            tiles.push(if is_wide {
+                TileBounds { x, y: y + offset, width: depth, height: length }
             } else {
-                [x + along, y, length, depth]
+                TileBounds { x: x + offset, y, width: length, height: depth }
             });
-            along += length;
+            offset += length;
         }
-        *(if is_wide { &mut x } else { &mut y }) += depth;
-        rest = &rest[count..];
+
+        if is_wide {
+            x += depth;
+        } else {
+            y += depth;
+        }
+        remaining_areas = &remaining_areas[count..];
     }
-    placed
+    tiles
 }
 
 #[cfg(test)]
@@ -304,11 +468,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tiles_have_their_areas_and_stay_inside() {
+    fn squarify_returns_proportional_tiles_within_treemap_bounds() {
         let sizes = [600.0, 200.0, 100.0, 60.0, 39.0, 1.0];
-        for (size, [x, y, width, height]) in sizes.iter().zip(squarify(&sizes)) {
-            assert!((width * height / TREEMAP_ASPECT - size / 1000.0).abs() < 1e-9);
-            assert!(x + width < TREEMAP_ASPECT + 1e-9 && y + height < 1.0 + 1e-9);
+        for (size, TileBounds { x, y, width, height }) in sizes.iter().zip(squarify(&sizes)) {
+            assert!((width * height / TREEMAP_ASPECT_RATIO - size / 1000.0).abs() < 1e-9);
+            assert!(x + width < TREEMAP_ASPECT_RATIO + 1e-9 && y + height < 1.0 + 1e-9);
         }
     }
 }

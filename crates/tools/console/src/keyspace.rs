@@ -1,4 +1,4 @@
-//! The pages about what is stored: sizes, keys, and the revisions of a key.
+//! The keyspace pages: storage usage, key lists and the history of a key.
 
 use mainstay_diagnostics::history::{History, Revision};
 use mainstay_diagnostics::storage::{self, Storage, stored_bytes};
@@ -7,228 +7,348 @@ use mainstay_kube_objects::{LineKind, Object, printable};
 use mainstay_proto::mainstaypb::{KeysRequest, UsageRow, keys_request::Order};
 use maud::{Markup, html};
 
-use crate::charts::{self, Tile};
-use crate::parts::{Page, ROWS_SHOWN, card, link_of, tab, table};
-use crate::query::Query;
+use crate::charts::{self, TreemapTile};
+use crate::components::{Page, TABLE_ROWS_MAX, cell_link, render_card, render_tab, render_table};
+use crate::query::PageQuery;
 
-/// Rows that get a tile of their own.
+/// Maximum number of prefixes with their own treemap tile. The rest share one tile.
 const TILES_MAX: usize = 40;
-/// Revisions that the page of a key reads.
-const REVISIONS_SHOWN: usize = 20;
-/// Name in the address, title and order of each list of keys.
-const ORDERS: [(&str, &str, Order); 5] = [
-    ("", "by name", Order::Name),
-    ("size", "largest", Order::Size),
-    ("writes", "most rewritten", Order::Version),
-    ("change", "last changed", Order::Change),
-    ("deleted", "deleted", Order::Deletion),
+/// Maximum number of revisions fetched for the history of a key.
+const REVISIONS_MAX: usize = 20;
+
+/// A tab that selects the sort order of the key list.
+struct SortTab {
+    /// The value of the `order` URL parameter.
+    parameter: &'static str,
+    title: &'static str,
+    order: Order,
+}
+
+const SORT_TABS: [SortTab; 5] = [
+    SortTab { parameter: "", title: "by name", order: Order::Name },
+    SortTab { parameter: "size", title: "largest", order: Order::Size },
+    SortTab { parameter: "writes", title: "most rewritten", order: Order::Version },
+    SortTab { parameter: "change", title: "last changed", order: Order::Change },
+    SortTab { parameter: "deleted", title: "deleted", order: Order::Deletion },
 ];
 
-/// Returns a name in which each directory is a link.
-fn path(query: &Query, name: &[u8]) -> Markup {
-    let parts = name.split_inclusive(|byte| *byte == b'/');
-    let ends =
-        parts.clone().scan(0, |end, part| Some(*end + part.len()).inspect(|next| *end = *next));
+/// Renders a key or prefix in which each directory links to its storage page.
+fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Markup {
+    let mut breadcrumbs = Vec::new();
+    let mut prefix_len = 0;
+    for segment in key.split_inclusive(|byte| *byte == b'/') {
+        prefix_len += segment.len();
+        breadcrumbs.push((segment, &key[..prefix_len]));
+    }
+
     html! {
         p.path {
-            a href=(query.link("storage", &[])) { "all keys" } " "
-            @for (part, end) in parts.zip(ends) {
-                @if part.ends_with(b"/") { a.name href=(query.link("storage", &[("prefix", &name[..end])])) { (printable(part)) } } @else { b.name { (printable(part)) } }
+            a href=(query.link_to("storage", &[])) { "all keys" } " "
+            @for (segment, prefix) in breadcrumbs {
+                @if segment.ends_with(b"/") {
+                    a.name href=(query.link_to("storage", &[("prefix", prefix)])) {
+                        (printable(segment))
+                    }
+                } @else {
+                    b.name { (printable(segment)) }
+                }
             }
         }
     }
 }
 
-pub(crate) async fn storage(source: &Source, query: &Query) -> Result<Page, Error> {
+pub(crate) async fn storage_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
     let prefix = query.get("prefix");
-    let by = query.get("by");
+    let size_metric = query.get("by");
     let storage = Storage::fetch(source, prefix.clone()).await?;
     let mut report = storage.report();
+    // The database card already shows this note.
     report.notes.retain(|note| Some(note) != storage.db_line().as_ref());
-    let controls = html! { @for (name, title) in [("", "bytes"), ("keys", "keys"), ("history", "history")] { (tab(&query.with(&[("by", name.as_bytes())]), title, by == name)) } };
-    let lists = html! { @for (name, title, _) in &ORDERS[1..] { (tab(&query.link("keys", &[("prefix", &prefix), ("order", name.as_bytes())]), title, false)) } };
-    let map = html! { (charts::treemap(&tiles(query, &storage, &by))) @if by.is_empty() && storage.has_history { p.note { "The pale part of a tile is history." } } };
-    let body = html! {
-        @if prefix.is_empty() { (db_bar(&storage)) } @else { (path(query, &prefix)) }
-        @if !storage.rows.is_empty() { (card("Map", Some(controls), &map)) }
-        (card("Sizes", Some(lists), &table(query, report.clone())))
+
+    let metric_tabs = html! {
+        @for (name, title) in [("", "bytes"), ("keys", "keys"), ("history", "history")] {
+            (render_tab(&query.link_with(&[("by", name.as_bytes())]), title, size_metric == name))
+        }
     };
-    Ok(Page {
-        sentence: report.sentence,
-        command: if prefix.is_empty() {
-            "etcdctl du".into()
-        } else {
-            format!("etcdctl du {}", shell_word(&prefix))
-        },
-        body,
-    })
+    let key_list_tabs = html! {
+        @for tab in &SORT_TABS[1..] {
+            @let order = tab.parameter.as_bytes();
+            @let link = query.link_to("keys", &[("prefix", &prefix), ("order", order)]);
+            (render_tab(&link, tab.title, false))
+        }
+    };
+    let treemap = html! {
+        (charts::render_treemap(&build_tiles(query, &storage, &size_metric)))
+        @if size_metric.is_empty() && storage.has_history {
+            p.note { "The pale part of a tile is history." }
+        }
+    };
+    let body = html! {
+        @if prefix.is_empty() {
+            (render_database_card(&storage))
+        } @else {
+            (render_breadcrumbs(query, &prefix))
+        }
+        @if !storage.rows.is_empty() { (render_card("Map", Some(metric_tabs), &treemap)) }
+        (render_card("Sizes", Some(key_list_tabs), &render_table(query, report.clone())))
+    };
+
+    let command = if prefix.is_empty() {
+        "etcdctl du".into()
+    } else {
+        format!("etcdctl du {}", shell_word(&prefix))
+    };
+    Ok(Page { headline: report.sentence, command, body })
 }
 
-fn db_bar(storage: &Storage) -> Markup {
+fn render_database_card(storage: &Storage) -> Markup {
     let Some((db, parts)) = storage.parts() else { return html! {} };
     let colors =
-        ["s0", "s2", "s1", "s5"].into_iter().filter(|it| storage.has_history || *it != "s2");
-    let parts: Vec<_> = colors.zip(parts).collect();
-    // A small db would be invisible beside its quota.
-    let whole = db
-        .quota
-        .filter(|quota| db.bytes > quota / 4)
-        .unwrap_or_default()
-        .max(parts.iter().map(|it| it.1.1).sum())
-        .max(1);
-    card(
-        "The database",
-        None,
-        &html! {
-            div.wide { (charts::bar(&parts.iter().map(|(color, (_, bytes))| (*color, *bytes as f64 / whole as f64)).collect::<Vec<_>>())) }
-            ul.legend { @for (color, (name, bytes)) in &parts { li class=(color) { (name) " " b { (Cell::Bytes(*bytes).text()) } } } }
-            p.note { (storage.db_line().unwrap_or_default()) }
-        },
-    )
+        ["s0", "s2", "s1", "s5"].into_iter().filter(|color| storage.has_history || *color != "s2");
+    let colored_parts: Vec<_> = colors.zip(parts).collect();
+
+    // Scale the bar to the quota only if the database is large enough to remain visible.
+    let quota_bytes = db.quota.filter(|quota| db.bytes > quota / 4).unwrap_or_default();
+    let total_bytes = colored_parts.iter().map(|(_, (_, bytes))| *bytes).sum();
+    let full_scale_bytes = quota_bytes.max(total_bytes).max(1);
+    let segments: Vec<_> = colored_parts
+        .iter()
+        .map(|(color, (_, bytes))| (*color, *bytes as f64 / full_scale_bytes as f64))
+        .collect();
+
+    let body = html! {
+        div.wide { (charts::render_stacked_bar(&segments)) }
+        ul.legend {
+            @for (color, (name, bytes)) in &colored_parts {
+                li class=(color) { (name) " " b { (Cell::Bytes(*bytes).text()) } }
+            }
+        }
+        p.note { (storage.db_line().unwrap_or_default()) }
+    };
+    render_card("The database", None, &body)
 }
 
-fn tiles(query: &Query, storage: &Storage, by: &[u8]) -> Vec<Tile> {
-    let size = |row: &UsageRow| match by {
+/// Returns the treemap tiles, largest first. `size_metric` is the `by` URL parameter.
+fn build_tiles(query: &PageQuery, storage: &Storage, size_metric: &[u8]) -> Vec<TreemapTile> {
+    let row_size = |row: &UsageRow| match size_metric {
         b"keys" => row.keys,
         b"history" => row.history_bytes,
         _ => stored_bytes(row),
     };
-    let unit = if by == b"keys" { Cell::Count } else { Cell::Bytes };
-    let mut rows: Vec<_> = storage.rows.iter().filter(|it| size(it) > 0).collect();
-    rows.sort_by_key(|it| std::cmp::Reverse(size(it)));
+    let to_cell = if size_metric == b"keys" { Cell::Count } else { Cell::Bytes };
+
+    let mut rows: Vec<_> = storage.rows.iter().filter(|row| row_size(row) > 0).collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row_size(row)));
     rows.truncate(TILES_MAX);
-    let tile = |row: &&UsageRow| {
-        let shared =
-            if storage.total.prefix.is_empty() { b"/registry/" } else { &storage.total.prefix[..] };
+
+    let common_prefix =
+        if storage.total.prefix.is_empty() { b"/registry/" } else { &storage.total.prefix[..] };
+    let build_tile = |row: &&UsageRow| {
         let name = row
             .prefix
-            .strip_prefix(shared)
-            .filter(|rest| !rest.is_empty())
+            .strip_prefix(common_prefix)
+            .filter(|suffix| !suffix.is_empty())
             .map_or_else(|| storage.name_of(row).text(), printable);
-        let history =
-            if by.is_empty() { row.history_bytes as f64 / stored_bytes(row) as f64 } else { 0.0 };
-        Tile { link: link_of(query, &storage.name_of(row)), name, size: unit(size(row)), history }
+        let history_fraction = if size_metric.is_empty() {
+            row.history_bytes as f64 / stored_bytes(row) as f64
+        } else {
+            0.0
+        };
+        let link = cell_link(query, &storage.name_of(row));
+        TreemapTile { link, name, size: to_cell(row_size(row)), history_fraction }
     };
-    let rest = size(&storage.total).saturating_sub(rows.iter().map(|it| size(it)).sum());
-    let mut tiles: Vec<_> = rows
-        .iter()
-        .map(tile)
-        .chain([Tile { link: None, name: "all others".into(), size: unit(rest), history: 0.0 }])
-        .collect();
+    let mut tiles: Vec<_> = rows.iter().map(build_tile).collect();
+
+    let remaining_size =
+        row_size(&storage.total).saturating_sub(rows.iter().map(|row| row_size(row)).sum());
+    tiles.push(TreemapTile {
+        link: None,
+        name: "all others".into(),
+        size: to_cell(remaining_size),
+        history_fraction: 0.0,
+    });
     tiles.sort_by_key(|tile| std::cmp::Reverse(tile.size.number().map(|size| size as u64)));
     tiles
 }
 
-pub(crate) async fn keys(source: &Source, query: &Query) -> Result<Page, Error> {
+pub(crate) async fn key_list_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
     let prefix = query.get("prefix");
-    let order = ORDERS.iter().find(|it| query.get("order") == it.0).map_or(Order::Name, |it| it.2);
+    let order = SORT_TABS
+        .iter()
+        .find(|tab| query.get("order") == tab.parameter)
+        .map_or(Order::Name, |tab| tab.order);
     let request = KeysRequest {
         prefix: prefix.clone(),
         order: order.into(),
         contains: query.get("contains"),
-        limit: ROWS_SHOWN as u32,
+        limit: TABLE_ROWS_MAX as u32,
     };
     let report = storage::keys(source, request).await?;
-    let controls = html! { @for (name, title, it) in ORDERS { (tab(&query.with(&[("order", name.as_bytes())]), title, it == order)) } };
+
+    let sort_tabs = html! {
+        @for tab in SORT_TABS {
+            @let link = query.link_with(&[("order", tab.parameter.as_bytes())]);
+            (render_tab(&link, tab.title, tab.order == order))
+        }
+    };
     let command = match order {
         Order::Deletion => "history --prefix --deleted",
         Order::Change => "history --prefix",
         Order::Size | Order::Version => "du --keys",
         Order::Name => "get --prefix --keys-only",
     };
-    let heading = if report.table.rows.len() < ROWS_SHOWN {
+    let heading = if report.table.rows.len() < TABLE_ROWS_MAX {
         "Keys".to_owned()
     } else {
-        format!("The first {ROWS_SHOWN} keys")
+        format!("The first {TABLE_ROWS_MAX} keys")
     };
-    let body = html! { @if !prefix.is_empty() { (path(query, &prefix)) } (card(&heading, Some(controls), &table(query, report.clone()))) };
+    let body = html! {
+        @if !prefix.is_empty() { (render_breadcrumbs(query, &prefix)) }
+        (render_card(&heading, Some(sort_tabs), &render_table(query, report.clone())))
+    };
+
     Ok(Page {
-        sentence: report.sentence,
+        headline: report.sentence,
         command: format!("etcdctl {command} {}", shell_word(&prefix)),
         body,
     })
 }
 
-pub(crate) async fn key(source: &Source, query: &Query) -> Result<Page, Error> {
+pub(crate) async fn key_history_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
     let key = query.get("key");
-    let history = History::fetch(source, key.clone(), REVISIONS_SHOWN, query.is_revealed).await?;
+    let history = History::fetch(source, key.clone(), REVISIONS_MAX, query.reveals_secret).await?;
     let report = history.report();
-    // A deleted key opens with its last value.
-    let chosen = history.revisions().find(|(it, _)| {
-        query.number("rev").map_or(it.object.is_some(), |wanted| wanted == it.revision)
+
+    // Default to the newest revision with a value, so that a deleted key shows its last value.
+    let selection = history.revisions().find(|(entry, _)| {
+        query
+            .get_number("rev")
+            .map_or(entry.object.is_some(), |revision| revision == entry.revision)
     });
-    let body = html! {
-        (path(query, &key))
-        div.split {
-            (card("Revisions", None, &html! {
-                ol.revisions { @for (it, _) in history.revisions() { li { (revision(query, it, chosen.is_some_and(|chosen| chosen.0.revision == it.revision))) } } }
-                @for note in &report.notes { p.note { (one_line(note)) } }
-            }))
-            @match chosen {
-                Some((Revision { object: Some(object), revision, .. }, older)) => (value(query, *revision, object, older)),
-                Some(_) => (card("Value", None, &html! { p.empty { "This revision deleted the key." } })),
-                None => (card("Value", None, &html! { p.empty { "The revision has been compacted or is not among the most recent ones." } })),
+    let selected_revision = selection.map(|(entry, _)| entry.revision);
+
+    let revision_list = html! {
+        ol.revisions {
+            @for (entry, _) in history.revisions() {
+                @let is_selected = selected_revision == Some(entry.revision);
+                li { (render_revision_link(query, entry, is_selected)) }
             }
         }
+        @for note in &report.notes { p.note { (one_line(note)) } }
     };
+    let render_placeholder =
+        |message: &str| render_card("Value", None, &html! { p.empty { (message) } });
+    let value_card = match selection {
+        Some((Revision { object: Some(object), revision, .. }, previous_object)) => {
+            render_value_card(query, *revision, object, previous_object)
+        }
+        Some(_) => render_placeholder("This revision deleted the key."),
+        None => render_placeholder(
+            "The revision has been compacted or is not among the most recent ones.",
+        ),
+    };
+    let body = html! {
+        (render_breadcrumbs(query, &key))
+        div.split {
+            (render_card("Revisions", None, &revision_list))
+            (value_card)
+        }
+    };
+
     Ok(Page {
-        sentence: report.sentence,
+        headline: report.sentence,
         command: format!("etcdctl history --diff {}", shell_word(&key)),
         body,
     })
 }
 
-fn revision(query: &Query, it: &Revision, is_chosen: bool) -> Markup {
-    let client = it
+fn render_revision_link(query: &PageQuery, entry: &Revision, is_selected: bool) -> Markup {
+    let client = entry
         .writer
         .as_ref()
         .map(|writer| one_line(&writer.client))
         .filter(|client| !client.is_empty());
     let size =
-        if it.object.is_some() { Cell::Bytes(it.bytes).text() } else { "deleted".to_owned() };
-    let about: Vec<_> = [Some(size), it.object.as_ref().and_then(Object::manager), client]
+        if entry.object.is_some() { Cell::Bytes(entry.bytes).text() } else { "deleted".to_owned() };
+    let details: Vec<_> = [Some(size), entry.object.as_ref().and_then(Object::manager), client]
         .into_iter()
         .flatten()
         .collect();
+    let link = query.link_with(&[("rev", entry.revision.to_string().as_bytes())]);
+
     html! {
-        a href=(query.with(&[("rev", it.revision.to_string().as_bytes())])) aria-current=[is_chosen.then_some("true")] {
-            b { (it.revision) } span { @if let Some(writer) = &it.writer { (time(writer.time)) } }
-            small { (about.join(" · ")) }
+        a href=(link) aria-current=[is_selected.then_some("true")] {
+            b { (entry.revision) }
+            span { @if let Some(writer) = &entry.writer { (time(writer.time)) } }
+            small { (details.join(" · ")) }
         }
     }
 }
 
-fn value(query: &Query, revision: i64, object: &Object, older: Option<&Object>) -> Markup {
-    let older_shown = older.filter(|_| query.get("view") == "changes");
-    let controls = html! {
-        (tab(&query.with(&[("view", b"")]), "value", older_shown.is_none()))
-        @if older.is_some() { (tab(&query.with(&[("view", b"changes")]), "changes", older_shown.is_some())) }
+/// Renders the value at `revision`, or its diff if the "changes" tab is selected.
+fn render_value_card(
+    query: &PageQuery,
+    revision: i64,
+    object: &Object,
+    previous_object: Option<&Object>,
+) -> Markup {
+    let diff_base = previous_object.filter(|_| query.get("view") == "changes");
+    let view_tabs = html! {
+        (render_tab(&query.link_with(&[("view", b"")]), "value", diff_base.is_none()))
+        @if previous_object.is_some() {
+            (render_tab(&query.link_with(&[("view", b"changes")]), "changes", diff_base.is_some()))
+        }
     };
-    card(
-        &format!("Revision {revision}"),
-        Some(controls),
-        &html! {
-            @if object.is_masked() {
-                form.masked method="post" action=(query.with(&[("rev", revision.to_string().as_bytes())])) { "The content of this Secret is hidden." button #reveal { "Reveal" } }
+
+    let body = html! {
+        @if object.is_masked() {
+            @let link = query.link_with(&[("rev", revision.to_string().as_bytes())]);
+            form.masked method="post" action=(link) {
+                "The content of this Secret is hidden."
+                button #reveal { "Reveal" }
             }
-            @if let Some(older) = older_shown {
-                @let changes = object.changes(older);
-                ul.changes { @for it in changes.iter().take(ROWS_SHOWN) { li { code { (one_line(&it.path)) } " " (one_line(&it.what)) } } }
-                @if changes.is_empty() { p.empty { "No field has changed." } }
-                pre.diff { @for line in object.changed_lines(older) { span.added[line.kind == LineKind::Added].removed[line.kind == LineKind::Removed] { (line) "\n" } } }
-            } @else {
-                div.value { pre { @for line in object.clone().without_managed_fields().text().lines() { (highlighted(line)) "\n" } } button.copy type="button" { "Copy" } }
+        }
+        @if let Some(diff_base) = diff_base {
+            (render_diff(object, diff_base))
+        } @else {
+            div.value {
+                pre {
+                    @for line in object.clone().without_managed_fields().text().lines() {
+                        (highlight_field_name(line)) "\n"
+                    }
+                }
+                button.copy type="button" { "Copy" }
             }
-        },
-    )
+        }
+    };
+    render_card(&format!("Revision {revision}"), Some(view_tabs), &body)
 }
 
-/// Marks the name of a field in a line of YAML.
-fn highlighted(line: &str) -> Markup {
-    let end = line.find(": ").or_else(|| line.strip_suffix(':').map(str::len));
-    let (name, rest) = line.split_at(
-        end.filter(|end| !line[..*end].trim_start_matches([' ', '-']).contains(' '))
-            .unwrap_or_default(),
-    );
-    html! { span.field { (name) } (rest) }
+fn render_diff(object: &Object, previous_object: &Object) -> Markup {
+    let changes = object.changes(previous_object);
+    html! {
+        ul.changes {
+            @for change in changes.iter().take(TABLE_ROWS_MAX) {
+                li { code { (one_line(&change.path)) } " " (one_line(&change.what)) }
+            }
+        }
+        @if changes.is_empty() { p.empty { "No field has changed." } }
+        pre.diff {
+            @for line in object.changed_lines(previous_object) {
+                span.added[line.kind == LineKind::Added].removed[line.kind == LineKind::Removed] {
+                    (line) "\n"
+                }
+            }
+        }
+    }
+}
+
+/// Highlights the field name in a line of YAML, if the line has one.
+fn highlight_field_name(line: &str) -> Markup {
+    let colon_index = line.find(": ").or_else(|| line.strip_suffix(':').map(str::len));
+    let name_len = colon_index
+        .filter(|index| !line[..*index].trim_start_matches([' ', '-']).contains(' '))
+        .unwrap_or_default();
+    let (name, remainder) = line.split_at(name_len);
+    html! { span.field { (name) } (remainder) }
 }

@@ -1,14 +1,17 @@
-//! The pages of `etcdctl console` (docs/design/insight.md).
+//! The read-only web interface served by `etcdctl console` (docs/design/insight.md).
 //!
-//! The server renders every page, with its charts as SVG. One script refreshes a page and moves
-//! the cursor of the charts. No request changes the cluster.
+//! Every page is rendered on the server, with SVG charts. A single script refreshes the page and
+//! moves the chart cursor. No request modifies the cluster.
+//!
+//! All data comes from a [`Source`], so this crate knows nothing about command-line flags or how
+//! to connect to a cluster. Start reading at [`serve`]; `layout::render_page` routes the requests.
 
 mod access;
 mod charts;
-mod frame;
+mod components;
 mod keyspace;
+mod layout;
 mod pages;
-mod parts;
 mod query;
 
 use std::io;
@@ -22,14 +25,15 @@ use axum::response::{IntoResponse as _, Response};
 use mainstay_diagnostics::Source;
 use tokio::net::TcpListener;
 
-use access::{Access, Admission};
-use query::Query;
+use access::{AccessControl, Admission};
+use query::PageQuery;
 
-/// Headers of every response.
-const HEADERS: [(&str, &str); 5] = [
+/// Headers added to every response.
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
     ("x-content-type-options", "nosniff"),
     ("cache-control", "no-store"),
@@ -38,72 +42,92 @@ const HEADERS: [(&str, &str); 5] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// Name, type and content of the files beside the pages.
-const FILES: [(&str, &str, &str); 3] = [
-    ("console.css", "text/css; charset=utf-8", include_str!("console.css")),
-    ("console.js", "text/javascript; charset=utf-8", include_str!("console.js")),
-    ("icon.svg", "image/svg+xml", include_str!("icon.svg")),
-];
-
-/// Takes each new link, which works once.
-pub type Announce = Box<dyn Fn(&str) + Send + Sync>;
-
-struct Console {
-    source: Source,
-    /// The endpoints, or the snapshot's file.
-    name: String,
-    access: Access,
+/// A file that is embedded in the binary and served unchanged.
+struct StaticFile {
+    name: &'static str,
+    content_type: &'static str,
+    content: &'static str,
 }
 
-/// Listens on loopback.
+const STATIC_FILES: [StaticFile; 3] = [
+    StaticFile {
+        name: "console.css",
+        content_type: "text/css; charset=utf-8",
+        content: include_str!("console.css"),
+    },
+    StaticFile {
+        name: "console.js",
+        content_type: "text/javascript; charset=utf-8",
+        content: include_str!("console.js"),
+    },
+    StaticFile {
+        name: "icon.svg",
+        content_type: "image/svg+xml",
+        content: include_str!("icon.svg"),
+    },
+];
+
+/// A callback that shows each new single-use login link to the user.
+pub type LoginLinkCallback = Box<dyn Fn(&str) + Send + Sync>;
+
+struct ConsoleState {
+    source: Source,
+    /// The cluster's endpoints or the snapshot's path, shown in the sidebar.
+    source_name: String,
+    access: AccessControl,
+}
+
+/// Binds `port` on the IPv4 loopback address. Port 0 selects a free port.
 ///
 /// # Errors
-/// The port is taken.
+/// Fails if the port cannot be bound, for example because it is in use.
 pub async fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await
 }
 
-/// Serves the pages about `source` for ever.
+/// Serves the console for `source` until the future is dropped.
+///
+/// `announce_link` receives a login link at startup, and a new one whenever a link is used.
 ///
 /// # Errors
-/// The listener fails.
+/// Fails if the listener reports an I/O error.
 pub async fn serve(
     listener: TcpListener,
     source: Source,
-    name: String,
-    announce: Announce,
+    source_name: String,
+    announce_link: LoginLinkCallback,
 ) -> io::Result<()> {
-    let access = Access::new(listener.local_addr()?.port(), announce);
-    axum::serve(
-        listener,
-        Router::new().fallback(respond).with_state(Arc::new(Console { source, name, access })),
-    )
-    .await
+    let access = AccessControl::new(listener.local_addr()?.port(), announce_link);
+    let console = Arc::new(ConsoleState { source, source_name, access });
+    let router = Router::new().fallback(handle_request).with_state(console);
+    axum::serve(listener, router).await
 }
 
-async fn respond(State(console): State<Arc<Console>>, request: Request) -> Response {
+async fn handle_request(State(console): State<Arc<ConsoleState>>, request: Request) -> Response {
     let (request, _) = request.into_parts();
     let mut response = match console.access.check(&request) {
-        Admission::Refused(why) => (StatusCode::FORBIDDEN, why).into_response(),
-        Admission::Welcome { cookie, location } => {
+        Admission::Refused(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
+        Admission::LoggedIn { cookie, location } => {
             (StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, location)])
                 .into_response()
         }
-        Admission::Admitted(name) => match FILES.iter().find(|file| file.0 == name) {
-            Some((_, kind, content)) => ([(header::CONTENT_TYPE, *kind)], *content).into_response(),
+        Admission::Admitted(name) => match STATIC_FILES.iter().find(|file| file.name == name) {
+            Some(file) => {
+                ([(header::CONTENT_TYPE, file.content_type)], file.content).into_response()
+            }
             None => {
-                let query = Query::parse(
-                    name,
-                    request.uri.query().unwrap_or_default(),
-                    request.method == Method::POST,
-                );
-                let (status, page) = frame::render(&console, &query).await;
+                // The only form that uses POST is the one that reveals a Secret.
+                let reveals_secret = request.method == Method::POST;
+                let query_string = request.uri.query().unwrap_or_default();
+                let query = PageQuery::parse(name, query_string, reveals_secret);
+                let (status, page) = layout::render_page(&console, &query).await;
                 (status, axum::response::Html(page.into_string())).into_response()
             }
         },
     };
-    HEADERS.iter().for_each(|(name, value)| {
-        drop(response.headers_mut().insert(*name, HeaderValue::from_static(value)))
-    });
+
+    for (name, value) in SECURITY_HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
     response
 }

@@ -1,4 +1,4 @@
-//! The pages about what the members do.
+//! The overview page and the pages on member activity.
 
 use mainstay_diagnostics::doctor::{self, Diagnosis, Finding};
 use mainstay_diagnostics::{
@@ -8,106 +8,136 @@ use mainstay_events::EventKind::{Alarm, Compaction, Defragmentation, Election};
 use mainstay_insight::percentile;
 use maud::{Markup, html};
 
-use crate::charts::{Axis, Measure, STAGES};
-use crate::parts::{Page, card, command, tab, table};
-use crate::query::Query;
+use crate::charts::{ChartMetric, STAGE_COLORS, TimeAxis};
+use crate::components::{Page, render_card, render_command, render_tab, render_table};
+use crate::query::PageQuery;
 
-fn bytes(value: f64) -> Cell {
+fn bytes_cell(value: f64) -> Cell {
     Cell::Bytes(value as u64)
 }
 
-fn micros(value: f64) -> Cell {
+fn micros_cell(value: f64) -> Cell {
     Cell::Micros(value as u64)
 }
 
-fn p99(buckets: &[u64]) -> Option<f64> {
+fn p99_micros(buckets: &[u64]) -> Option<f64> {
     percentile(buckets, 0.99).map(|micros| micros as f64)
 }
 
-const REQUESTS: Measure = Measure {
+const REQUEST_RATE: ChartMetric = ChartMetric {
     title: "Requests per second",
-    value: |it, seconds| Some(all_requests(it).requests as f64 / seconds),
+    value: |period, seconds| Some(all_requests(period).requests as f64 / seconds),
     unit: Cell::Rate,
 };
-const WRITES: Measure = Measure {
+const WRITE_RATE: ChartMetric = ChartMetric {
     title: "Writes per second",
-    value: |it, seconds| Some(it.writes.as_ref()?.requests as f64 / seconds),
+    value: |period, seconds| Some(period.writes.as_ref()?.requests as f64 / seconds),
     unit: Cell::Rate,
 };
-const SENT: Measure = Measure {
+const RESPONSE_BYTE_RATE: ChartMetric = ChartMetric {
     title: "Responses, bytes per second",
-    value: |it, seconds| Some(all_requests(it).response_bytes as f64 / seconds),
-    unit: bytes,
+    value: |period, seconds| Some(all_requests(period).response_bytes as f64 / seconds),
+    unit: bytes_cell,
 };
-const LATENCY: Measure =
-    Measure { title: "Latency, p99", value: |it, _| p99(&all_requests(it).latency), unit: micros };
-const SYNCS: Measure =
-    Measure { title: "Log syncs, p99", value: |it, _| p99(&it.syncs), unit: micros };
-const DB: Measure =
-    Measure { title: "Database size", value: |it, _| Some(it.db_bytes as f64), unit: bytes };
-const MEMORY: Measure =
-    Measure { title: "Memory", value: |it, _| Some(it.resident_bytes as f64), unit: bytes };
-const CPU: Measure = Measure {
+const REQUEST_LATENCY: ChartMetric = ChartMetric {
+    title: "Latency, p99",
+    value: |period, _| p99_micros(&all_requests(period).latency),
+    unit: micros_cell,
+};
+const WAL_SYNC_LATENCY: ChartMetric = ChartMetric {
+    title: "Log syncs, p99",
+    value: |period, _| p99_micros(&period.syncs),
+    unit: micros_cell,
+};
+const DB_SIZE: ChartMetric = ChartMetric {
+    title: "Database size",
+    value: |period, _| Some(period.db_bytes as f64),
+    unit: bytes_cell,
+};
+const RESIDENT_MEMORY: ChartMetric = ChartMetric {
+    title: "Memory",
+    value: |period, _| Some(period.resident_bytes as f64),
+    unit: bytes_cell,
+};
+const CPU_USAGE: ChartMetric = ChartMetric {
     title: "CPU",
-    value: |it, seconds| Some(it.cpu_micros as f64 / 1e6 / seconds),
+    value: |period, seconds| Some(period.cpu_micros as f64 / 1e6 / seconds),
     unit: Cell::Percent,
 };
-const WATCHERS: Measure = Measure {
+const WATCHER_COUNT: ChartMetric = ChartMetric {
     title: "Watchers",
-    value: |it, _| Some(it.watchers as f64),
-    unit: |it| Cell::Count(it as u64),
+    value: |period, _| Some(period.watchers as f64),
+    unit: |count| Cell::Count(count as u64),
 };
 
-fn charts(state: &State, measures: &[Measure]) -> Markup {
-    let axis = Axis::of(state);
+fn render_charts(state: &State, metrics: &[ChartMetric]) -> Markup {
+    let axis = TimeAxis::from_state(state);
     let mut events = events::entries(state);
-    events.retain(|it| matches!(it.kind, Election | Compaction | Defragmentation | Alarm));
-    html! { @if state.snapshot.is_none() { div.charts { @for measure in measures { (axis.chart(state, measure, &events)) } } } }
+    events.retain(|event| matches!(event.kind, Election | Compaction | Defragmentation | Alarm));
+
+    html! {
+        @if state.snapshot.is_none() {
+            div.charts {
+                @for metric in metrics { (axis.render_line_chart(state, metric, &events)) }
+            }
+        }
+    }
 }
 
-pub(crate) async fn overview(source: &Source, query: &Query) -> Result<Page, Error> {
+pub(crate) async fn overview_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
     let state = source.state(query.span()).await?;
     let diagnosis = doctor::examine(source, false).await;
-    let verdict = match diagnosis.as_ref().map(|it| it.findings.len()) {
+    let verdict = match diagnosis.as_ref().map(|diagnosis| diagnosis.findings.len()) {
         Ok(0) if diagnosis.as_ref().is_ok_and(|diagnosis| !diagnosis.unknown.is_empty()) => {
             "Some checks could not be completed.".to_owned()
         }
         Ok(0) => "Nothing needs attention.".to_owned(),
         Ok(1) => "One finding needs attention.".to_owned(),
-        Ok(findings) => format!("{findings} findings need attention."),
+        Ok(count) => format!("{count} findings need attention."),
         Err(error) => format!("The checks cannot run: {error}."),
     };
     let diagnosis = diagnosis.unwrap_or_default();
-    let end = state.members.iter().map(|it| it.activity.until).max().unwrap_or_default();
-    let first_rows = |mut report: Report, columns: usize| {
+
+    let end_ms = state.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
+    let render_preview = |mut report: Report, max_columns: usize| {
         report.table.rows.truncate(5);
-        report.table.columns = &report.table.columns[..columns.min(report.table.columns.len())];
-        table(query, report)
+        report.table.columns = &report.table.columns[..max_columns.min(report.table.columns.len())];
+        render_table(query, report)
     };
     let body = html! {
-        @for it in &diagnosis.findings { (finding(query, it)) }
+        @for finding in &diagnosis.findings { (render_finding(query, finding)) }
         @if state.snapshot.is_none() {
-            (card("Members", None, &table(query, state.members_report(end - 10_000))))
-            (charts(&state, &[REQUESTS, LATENCY, DB, MEMORY]))
-            @if state.members.iter().any(|it| it.is_mainstay) {
-                (card("Memory budget", None, &table(query, state.memory_report())))
+            @let members_report = state.members_report(end_ms - 10_000);
+            (render_card("Members", None, &render_table(query, members_report)))
+            (render_charts(&state, &[REQUEST_RATE, REQUEST_LATENCY, DB_SIZE, RESIDENT_MEMORY]))
+            @if state.members.iter().any(|member| member.is_mainstay) {
+                (render_card("Memory budget", None, &render_table(query, state.memory_report())))
             }
             div.charts {
-                (card("Busiest prefixes", Some(tab(&query.link("traffic", &[]), "Traffic", false)), &first_rows(View::Prefixes.report(source, &state).await, 3)))
-                (card("Latest events", Some(tab(&query.link("events", &[]), "All events", false)), &first_rows(events::report(&state), 4)))
+                (render_card(
+                    "Busiest prefixes",
+                    Some(render_tab(&query.link_to("traffic", &[]), "Traffic", false)),
+                    &render_preview(View::Prefixes.report(source, &state).await, 3),
+                ))
+                (render_card(
+                    "Latest events",
+                    Some(render_tab(&query.link_to("events", &[]), "All events", false)),
+                    &render_preview(events::report(&state), 4),
+                ))
             }
         }
-        (checks(&diagnosis))
+        (render_checks_card(&diagnosis))
     };
+
     Ok(Page {
-        sentence: format!("{} {verdict}", state.summary()),
+        headline: format!("{} {verdict}", state.summary()),
         command: "etcdctl doctor".into(),
         body,
     })
 }
 
-fn finding(query: &Query, it: &Finding) -> Markup {
-    let page = match it.rule {
+fn render_finding(query: &PageQuery, finding: &Finding) -> Markup {
+    let related_page = match finding.rule {
         "alarm" | "quota" | "compaction" | "dominant-prefix" | "prefix-quota" | "large-value" => {
             "storage"
         }
@@ -117,21 +147,28 @@ fn finding(query: &Query, it: &Finding) -> Markup {
         "empty-leases" => "leases",
         _ => "events",
     };
+
     html! {
-        section class={ "finding " (it.severity.name()) } {
-            span.severity { (it.severity.name()) }
+        section class={ "finding " (finding.severity.name()) } {
+            span.severity { (finding.severity.name()) }
             div {
-                h2 { (one_line(&it.problem)) }
-                p { (one_line(&it.why)) }
-                p { @if it.next.starts_with("etcdctl") { (command(&it.next)) } @else { (one_line(&it.next)) } }
+                h2 { (one_line(&finding.problem)) }
+                p { (one_line(&finding.why)) }
+                p {
+                    @if finding.next.starts_with("etcdctl") {
+                        (render_command(&finding.next))
+                    } @else {
+                        (one_line(&finding.next))
+                    }
+                }
             }
-            div.tabs { (tab(&query.link(page, &[]), "Look", false)) }
+            div.tabs { (render_tab(&query.link_to(related_page, &[]), "Look", false)) }
         }
     }
 }
 
-fn checks(diagnosis: &Diagnosis) -> Markup {
-    card(
+fn render_checks_card(diagnosis: &Diagnosis) -> Markup {
+    render_card(
         "Checks",
         None,
         &html! {
@@ -141,8 +178,8 @@ fn checks(diagnosis: &Diagnosis) -> Markup {
     )
 }
 
-/// Returns one of the pages that show a list of `etcdctl top` with its charts.
-pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Error> {
+/// Builds a page that shows one view of `etcdctl top` below the related charts.
+pub(crate) async fn activity_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
     let state = source.state(query.span()).await?;
     let (view, heading) = match (query.page.as_str(), &query.get("by")[..]) {
         ("traffic", b"keys") => (View::Keys, "Busiest keys"),
@@ -153,34 +190,45 @@ pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Err
         ("leases", _) => (View::Leases, "Leases by TTL and prefix"),
         _ => (View::Events, "Events"),
     };
+
     let report = view.report(source, &state).await;
-    let axis = Axis::of(&state);
-    let tabs = html! { @for (it, name) in &View::ALL[..3] { (tab(&query.with(&[("by", name.as_bytes())]), name, *it == view)) } };
-    let (above, controls) = match view {
+    let axis = TimeAxis::from_state(&state);
+    let traffic_tabs = html! {
+        @for (tab_view, name) in &View::ALL[..3] {
+            (render_tab(&query.link_with(&[("by", name.as_bytes())]), name, *tab_view == view))
+        }
+    };
+    let (charts, controls) = match view {
         _ if state.snapshot.is_some() => (html! {}, None),
-        View::Slow => (
-            charts(&state, &[LATENCY, SYNCS, CPU]),
-            Some(
-                html! { ul.legend { @for (color, name) in STAGES { li class=(color) { (name) } } } },
-            ),
-        ),
-        View::Watches => (charts(&state, &[WATCHERS]), None),
+        View::Slow => {
+            let legend = html! {
+                ul.legend { @for (color, name) in STAGE_COLORS { li class=(color) { (name) } } }
+            };
+            (render_charts(&state, &[REQUEST_LATENCY, WAL_SYNC_LATENCY, CPU_USAGE]), Some(legend))
+        }
+        View::Watches => (render_charts(&state, &[WATCHER_COUNT]), None),
         View::Leases => (html! {}, None),
         View::Events => {
-            (card("Members", None, &axis.lanes(&state, &events::entries(&state))), None)
+            let timelines = axis.render_member_timelines(&state, &events::entries(&state));
+            (render_card("Members", None, &timelines), None)
         }
-        _ => (
-            html! { (charts(&state, &[WRITES, SENT, MEMORY])) (card("Requests by prefix", None, &axis.heat(query, &state))) },
-            Some(tabs),
-        ),
+        _ => {
+            let charts = html! {
+                (render_charts(&state, &[WRITE_RATE, RESPONSE_BYTE_RATE, RESIDENT_MEMORY]))
+                (render_card("Requests by prefix", None, &axis.render_heatmap(query, &state)))
+            };
+            (charts, Some(traffic_tabs))
+        }
     };
+
+    let (_, view_name) = View::ALL[view as usize];
     let command = match view {
-        View::Slow | View::Events => format!("etcdctl {}", View::ALL[view as usize].1),
-        _ => format!("etcdctl top --view {}", View::ALL[view as usize].1),
+        View::Slow | View::Events => format!("etcdctl {view_name}"),
+        _ => format!("etcdctl top --view {view_name}"),
     };
     Ok(Page {
-        sentence: report.sentence.clone(),
+        headline: report.sentence.clone(),
         command,
-        body: html! { (above) (card(heading, controls, &table(query, report))) },
+        body: html! { (charts) (render_card(heading, controls, &render_table(query, report))) },
     })
 }

@@ -1,4 +1,4 @@
-//! The address of a view: its page and its parameters, which may be any bytes.
+//! Parses and builds console URLs: a page name, and parameters whose values may be any bytes.
 
 use std::collections::BTreeMap;
 
@@ -6,37 +6,40 @@ use bytes::Bytes;
 use mainstay_diagnostics::Span;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_');
-/// The parameters that stay when another page is opened.
-const TIME: [&str; 2] = ["range", "until"];
-/// Members remember no more.
-const SECONDS_MAX: i64 = 86_400;
+const ESCAPED_CHARS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_');
+/// The parameters that are preserved in links to other pages.
+const TIME_PARAMETERS: [&str; 2] = ["range", "until"];
+/// The longest time range. Members keep activity data for one day.
+const RANGE_SECONDS_MAX: i64 = 86_400;
 
 #[derive(Clone)]
-pub(crate) struct Query {
-    /// Empty for the overview.
+pub(crate) struct PageQuery {
+    /// The page name, which is empty for the overview.
     pub(crate) page: String,
-    /// Whether the form of a Secret has asked for its content.
-    pub(crate) is_revealed: bool,
+    /// Whether the user submitted the form that reveals the content of a Secret.
+    pub(crate) reveals_secret: bool,
     parameters: BTreeMap<String, Bytes>,
 }
 
-impl Query {
-    pub(crate) fn parse(page: &str, query: &str, is_revealed: bool) -> Query {
+impl PageQuery {
+    pub(crate) fn parse(page: &str, query: &str, reveals_secret: bool) -> PageQuery {
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         let parameters = pairs
             .map(|(name, value)| {
                 (name.to_owned(), percent_decode_str(&value.replace('+', " ")).collect())
             })
             .collect();
-        Query { page: page.to_owned(), is_revealed, parameters }
+        PageQuery { page: page.to_owned(), reveals_secret, parameters }
     }
 
+    /// Returns the value of a parameter, or empty bytes if it is missing.
     pub(crate) fn get(&self, name: &str) -> Bytes {
         self.parameters.get(name).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn number(&self, name: &str) -> Option<i64> {
+    /// Returns the value of a parameter if it is a positive integer below 2^53.
+    pub(crate) fn get_number(&self, name: &str) -> Option<i64> {
         str::from_utf8(&self.get(name))
             .ok()?
             .parse()
@@ -45,30 +48,31 @@ impl Query {
     }
 
     pub(crate) fn span(&self) -> Span {
-        let seconds =
-            self.number("range").unwrap_or(if self.page == "events" { SECONDS_MAX } else { 300 });
+        let default_seconds = if self.page == "events" { RANGE_SECONDS_MAX } else { 300 };
+        let seconds = self.get_number("range").unwrap_or(default_seconds);
         Span {
-            until: self.number("until").unwrap_or_default(),
-            ..Span::last(seconds.clamp(10, SECONDS_MAX) as u32, 100)
+            until: self.get_number("until").unwrap_or_default(),
+            ..Span::last(seconds.clamp(10, RANGE_SECONDS_MAX) as u32, 100)
         }
     }
 
-    /// Returns the address of another page for the same time.
-    pub(crate) fn link(&self, page: &str, changes: &[(&str, &[u8])]) -> String {
-        let mut other = Query { page: page.to_owned(), ..self.clone() };
-        other.parameters.retain(|name, _| TIME.contains(&name.as_str()));
-        other.with(changes)
+    /// Returns the URL of `page` with the current time range and the parameters in `overrides`.
+    pub(crate) fn link_to(&self, page: &str, overrides: &[(&str, &[u8])]) -> String {
+        let mut target = PageQuery { page: page.to_owned(), ..self.clone() };
+        target.parameters.retain(|name, _| TIME_PARAMETERS.contains(&name.as_str()));
+        target.link_with(overrides)
     }
 
-    /// Returns the address of this view with changed parameters. An empty value removes one.
-    pub(crate) fn with(&self, changes: &[(&str, &[u8])]) -> String {
-        let mut all: BTreeMap<&str, &[u8]> =
+    /// Returns the current URL with `overrides` applied. An empty value removes a parameter.
+    pub(crate) fn link_with(&self, overrides: &[(&str, &[u8])]) -> String {
+        let mut parameters: BTreeMap<&str, &[u8]> =
             self.parameters.iter().map(|(name, value)| (name.as_str(), &value[..])).collect();
-        all.extend(changes.iter().copied());
-        let pairs: Vec<_> = all
+        parameters.extend(overrides.iter().copied());
+
+        let pairs: Vec<_> = parameters
             .iter()
-            .filter(|it| !it.1.is_empty())
-            .map(|(name, value)| format!("{name}={}", percent_encode(value, ESCAPED)))
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| format!("{name}={}", percent_encode(value, ESCAPED_CHARS)))
             .collect();
         format!("./{}{}{}", self.page, if pairs.is_empty() { "" } else { "?" }, pairs.join("&"))
     }

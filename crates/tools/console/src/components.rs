@@ -1,0 +1,106 @@
+//! HTML components shared by the pages: cards, tabs, tables and copyable commands.
+
+use mainstay_diagnostics::{Cell, Report, one_line};
+use maud::{Markup, html};
+
+use crate::charts;
+use crate::query::PageQuery;
+
+/// Maximum number of rows shown in a table.
+pub(crate) const TABLE_ROWS_MAX: usize = 100;
+
+/// The content of a page, without the shared layout.
+pub(crate) struct Page {
+    /// A short summary shown as the main heading.
+    pub(crate) headline: String,
+    /// The `etcdctl` command that prints the same information.
+    pub(crate) command: String,
+    pub(crate) body: Markup,
+}
+
+pub(crate) fn render_tab(link: &str, name: &str, is_current: bool) -> Markup {
+    html! { a href=(link) aria-current=[is_current.then_some("true")] { (name) } }
+}
+
+/// Renders a shell command with a copy button.
+pub(crate) fn render_command(text: &str) -> Markup {
+    html! { span.command { code { (one_line(text)) } button.copy type="button" { "Copy" } } }
+}
+
+/// Renders a box with a heading, and with `controls` to the right of the heading.
+pub(crate) fn render_card(heading: &str, controls: Option<Markup>, body: &Markup) -> Markup {
+    html! {
+        section.card {
+            div.head {
+                h2 { (heading) }
+                @if let Some(controls) = controls { div.tabs { (controls) } }
+            }
+            (body)
+        }
+    }
+}
+
+/// Renders the table of a report, followed by its notes.
+pub(crate) fn render_table(query: &PageQuery, report: Report) -> Markup {
+    let Report { table, notes, .. } = report.limit(TABLE_ROWS_MAX);
+    let columns: Vec<_> = table
+        .known_columns()
+        .into_iter()
+        .map(|column| (column, table.is_numeric(column)))
+        .collect();
+
+    html! {
+        @if table.rows.is_empty() {
+            p.empty { "Nothing to list." }
+        } @else {
+            div.scroll {
+                table {
+                    thead {
+                        tr {
+                            @for (column, is_numeric) in &columns {
+                                th.number[*is_numeric] { (table.heading(*column)) }
+                            }
+                        }
+                    }
+                    tbody {
+                        @for row in &table.rows {
+                            tr {
+                                @for (column, is_numeric) in &columns {
+                                    td.number[*is_numeric] { (render_cell(query, &row[*column])) }
+                                }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        @for note in &notes { p.note { (one_line(note)) } }
+    }
+}
+
+/// Returns the URL of the page for a key or prefix cell, or `None` for any other cell.
+pub(crate) fn cell_link(query: &PageQuery, cell: &Cell) -> Option<String> {
+    match cell {
+        Cell::Key(key) => Some(query.link_to("key", &[("key", key)])),
+        Cell::Prefix(prefix) if prefix.is_empty() => Some(query.link_to("keys", &[])),
+        Cell::Prefix(prefix) => Some(query.link_to("storage", &[("prefix", prefix)])),
+        _ => None,
+    }
+}
+
+fn render_cell(query: &PageQuery, cell: &Cell) -> Markup {
+    let text = cell.text();
+    match cell {
+        Cell::Key(_) | Cell::Prefix(_) => html! { a.name href=[cell_link(query, cell)] { (text) } },
+        Cell::Share(fraction) => html! {
+            span.share {
+                (charts::render_stacked_bar(&[("s0", *fraction)]))
+                (Cell::Percent(*fraction).text())
+            }
+        },
+        Cell::Stages(stages) => charts::render_stage_bar(stages, &text),
+        Cell::Unknown => html! { span.faint { "–" } },
+        Cell::Text(_) if text.len() > 48 => html! { span.long { (text) } },
+        _ => html! { (text) },
+    }
+}
