@@ -1,4 +1,4 @@
-//! The commands that show what a cluster holds and does (docs/insight.md).
+//! Commands that inspect the contents and activity of a cluster (docs/insight.md).
 
 mod settings;
 mod top;
@@ -27,10 +27,11 @@ use crate::session::Session;
 
 impl From<mainstay_diagnostics::Error> for Failure {
     fn from(error: mainstay_diagnostics::Error) -> Failure {
-        Failure::error(one_line(&match error {
+        let message = match error {
             mainstay_diagnostics::Error::Call(status) => status_text(&status),
-            other => other.to_string(),
-        }))
+            error => error.to_string(),
+        };
+        Failure::error(one_line(&message))
     }
 }
 
@@ -41,25 +42,26 @@ pub(crate) async fn run(session: &Session, command: &Insight) -> Result<(), Fail
             "this command supports only the simple and json output formats",
         ));
     }
+
     match command {
-        Insight::Show(line) => show(session, line).await,
-        Insight::History(line) => history(session, line).await,
-        Insight::Du(line) => du(session, line).await,
-        Insight::Top(line) => top::run(session, line).await,
-        Insight::Slow(line) => list_recent(session, line, slow::report).await,
-        Insight::Events(line) => list_recent(session, line, events::report).await,
-        Insight::Doctor(line) => match examine(session, line).await {
+        Insight::Show(args) => run_show(session, args).await,
+        Insight::History(args) => run_history(session, args).await,
+        Insight::Du(args) => run_du(session, args).await,
+        Insight::Top(args) => top::run(session, args).await,
+        Insight::Slow(args) => print_recent_events(session, args, slow::report).await,
+        Insight::Events(args) => print_recent_events(session, args, events::report).await,
+        Insight::Doctor(args) => match run_doctor(session, args).await {
             Ok(0) => Ok(()),
             Ok(code) => Err(Failure::new(code, "")),
             Err(failure) => Err(Failure { code: doctor::UNKNOWN_EXIT_CODE, ..failure }),
         },
-        Insight::Console(line) => console(session, line).await,
-        Insight::Settings(line) => settings::run(session, line).await,
+        Insight::Console(args) => run_console(session, args).await,
+        Insight::Settings(args) => settings::run(session, args).await,
     }
 }
 
-/// Returns the source, and the copy of a snapshot, which must live as long.
-async fn open_quietly(
+/// Connects to the cluster or opens a snapshot. A returned snapshot copy must outlive the source.
+async fn open_source_quietly(
     session: &Session,
     offline: &Offline,
 ) -> Result<(Source, Option<SnapshotCopy>), Failure> {
@@ -71,219 +73,248 @@ async fn open_quietly(
             None,
         ));
     };
-    let _waiting = mainstay_cli::progress::wait("opening the snapshot");
-    let copy = SnapshotCopy::open(path, offline.archive_keys.as_ref())
-        .map_err(|why| Failure::error(format!("{why:#}")))?;
-    Ok((Source::snapshot(&copy.machine), Some(copy)))
+
+    let _spinner = mainstay_cli::progress::wait("opening the snapshot");
+    let snapshot_copy = SnapshotCopy::open(path, offline.archive_keys.as_ref())
+        .map_err(|error| Failure::error(format!("{error:#}")))?;
+    Ok((Source::snapshot(&snapshot_copy.machine), Some(snapshot_copy)))
 }
 
-/// Like [`open_quietly`], and a scan shows its progress on a terminal.
-async fn open(
+/// Like [`open_source_quietly`], but scans show a progress bar on a terminal.
+async fn open_source(
     session: &Session,
     offline: &Offline,
 ) -> Result<(Source, Option<SnapshotCopy>), Failure> {
-    let (source, copy) = open_quietly(session, offline).await?;
-    let bar = std::sync::Mutex::new(None);
-    let progress = move |done: u64, total: u64| {
-        let Ok(mut bar) = bar.lock() else { return };
-        if done < total {
-            bar.get_or_insert_with(mainstay_cli::progress::percent)
-                .set_position(done * 100 / total);
+    let (source, snapshot_copy) = open_source_quietly(session, offline).await?;
+
+    let progress_bar = std::sync::Mutex::new(None);
+    let report_progress = move |scanned_count: u64, total_count: u64| {
+        let Ok(mut progress_bar) = progress_bar.lock() else { return };
+        if scanned_count < total_count {
+            progress_bar
+                .get_or_insert_with(mainstay_cli::progress::percent)
+                .set_position(scanned_count * 100 / total_count);
         } else {
-            *bar = None;
+            *progress_bar = None;
         }
     };
-    Ok((source.with_progress(progress), copy))
+    Ok((source.with_progress(report_progress), snapshot_copy))
 }
 
-fn wants_json(session: &Session) -> bool {
+fn is_json_output(session: &Session) -> bool {
     session.printer.format == OutputFormat::Json
 }
 
 fn print_report(session: &Session, report: &Report) {
-    print_line(&if wants_json(session) { printable_json(&report.json()) } else { report.text() });
+    let output =
+        if is_json_output(session) { printable_json(&report.json()) } else { report.text() };
+    print_line(&output);
 }
 
-fn bytes(argument: &OsStr) -> Bytes {
+fn argument_to_bytes(argument: &OsStr) -> Bytes {
     Bytes::copy_from_slice(argument.as_bytes())
 }
 
-fn seconds(duration: Duration) -> u32 {
+fn saturating_seconds(duration: Duration) -> u32 {
     duration.as_secs().try_into().unwrap_or(u32::MAX)
 }
 
-fn until(at: Option<Time>) -> i64 {
-    at.map_or(0, |time| time.0.cast_signed())
+/// Converts `--at` to the end of a span in Unix milliseconds, where 0 means now.
+fn span_end_ms(end_time: Option<Time>) -> i64 {
+    end_time.map_or(0, |time| time.0.cast_signed())
 }
 
-async fn show(session: &Session, line: &Show) -> Result<(), Failure> {
-    let (source, _copy) = open(session, &line.offline).await?;
-    let key = line.key.as_bytes();
-    let Some(kv) = source.get(key, line.rev).await? else {
+async fn run_show(session: &Session, args: &Show) -> Result<(), Failure> {
+    let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
+    let key = args.key.as_bytes();
+    let Some(kv) = source.get(key, args.rev).await? else {
         let hint = format!("for a deleted key try: etcdctl history {}", shell_word(key));
         return Err(Failure::error(format!("{} does not exist; {hint}", printable(key))));
     };
-    let object = match Object::decode(key, &kv.value, kv.mod_revision).reveal(line.reveal) {
-        // The masks would replace the Secret's data.
-        object if line.for_apply && object.is_masked() => {
+
+    let object = match Object::decode(key, &kv.value, kv.mod_revision).reveal(args.reveal) {
+        // Applying a masked Secret would overwrite its data with the placeholders.
+        object if args.for_apply && object.is_masked() => {
             return Err(Failure::bad_args("--for-apply requires --reveal for a Secret"));
         }
-        object if line.for_apply => object.for_apply(),
-        object if line.show_managed_fields => object,
+        object if args.for_apply => object.for_apply(),
+        object if args.show_managed_fields => object,
         object => object.without_managed_fields(),
     };
-    let described = || json!({ "key": printable(key), "revision": kv.mod_revision, "type": object.describe(), "masked": object.is_masked(), "value": object.json() });
-    match wants_json(session) {
-        true if line.for_apply => print_line(&printable_json(&object.json())),
-        true => print_line(&printable_json(&described())),
-        false if line.for_apply => {
-            let why =
-                || format!("{} is not a Kubernetes object: {}", printable(key), object.describe());
-            print_line(object.json_text().ok_or_else(|| Failure::error(why()))?.trim_end())
-        }
-        false => print_line(object.text().trim_end_matches('\n')),
+
+    if is_json_output(session) {
+        let document = if args.for_apply {
+            object.json()
+        } else {
+            json!({
+                "key": printable(key),
+                "revision": kv.mod_revision,
+                "type": object.describe(),
+                "masked": object.is_masked(),
+                "value": object.json(),
+            })
+        };
+        print_line(&printable_json(&document));
+    } else if args.for_apply {
+        let Some(manifest) = object.json_text() else {
+            let message =
+                format!("{} is not a Kubernetes object: {}", printable(key), object.describe());
+            return Err(Failure::error(message));
+        };
+        print_line(manifest.trim_end());
+    } else {
+        print_line(object.text().trim_end_matches('\n'));
     }
-    let masked = object
-        .is_masked()
-        .then(|| "The content of this Secret is hidden. Pass --reveal to print it.".to_owned());
-    source.staleness().into_iter().chain(masked).for_each(|note| print_error(&note));
+
+    if let Some(warning) = source.staleness() {
+        print_error(&warning);
+    }
+    if object.is_masked() {
+        print_error("The content of this Secret is hidden. Pass --reveal to print it.");
+    }
     Ok(())
 }
 
-async fn history(session: &Session, line: &History) -> Result<(), Failure> {
-    if line.deleted && !line.prefix {
+async fn run_history(session: &Session, args: &History) -> Result<(), Failure> {
+    if args.deleted && !args.prefix {
         return Err(Failure::bad_args("--deleted requires --prefix"));
     }
-    let (source, _copy) = open(session, &line.offline).await?;
-    let key = bytes(&line.key);
-    if line.prefix {
-        let order = if line.deleted { Order::Deletion } else { Order::Change }.into();
-        print_report(
-            session,
-            &storage::keys(
-                &source,
-                KeysRequest { prefix: key, order, limit: line.limit, ..Default::default() },
-            )
-            .await?,
-        );
+
+    let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
+    let key = argument_to_bytes(&args.key);
+    if args.prefix {
+        let order = if args.deleted { Order::Deletion } else { Order::Change }.into();
+        let request = KeysRequest { prefix: key, order, limit: args.limit, ..Default::default() };
+        print_report(session, &storage::keys(&source, request).await?);
         return Ok(());
     }
-    let history = history::History::fetch(&source, key, line.limit as usize, line.reveal).await?;
-    let diffs = history.revisions().map(|(it, older)| {
-        (it.revision, it.object.as_ref().zip(older).map(|(new, old)| new.changed_lines(old)))
+
+    let history = history::History::fetch(&source, key, args.limit as usize, args.reveal).await?;
+    let max_diffs = if args.diff { usize::MAX } else { 0 };
+    let diffs = history.revisions().take(max_diffs).map(|(entry, previous_object)| {
+        let versions = entry.object.as_ref().zip(previous_object);
+        (entry.revision, versions.map(|(new, old)| new.changed_lines(old)))
     });
-    let diffs = diffs.take(if line.diff { usize::MAX } else { 0 });
-    if wants_json(session) {
+
+    if is_json_output(session) {
         let mut report = history.report().json();
-        for (at, (_, lines)) in diffs.enumerate() {
-            report["rows"][at]["diff"] =
+        for (index, (_, lines)) in diffs.enumerate() {
+            report["rows"][index]["diff"] =
                 lines.map_or(Value::Null, |lines| lines.iter().map(ToString::to_string).collect());
         }
         print_line(&printable_json(&report));
         return Ok(());
     }
+
     print_report(session, &history.report());
-    for (revision, lines) in
-        diffs.filter_map(|(revision, lines)| Some((revision, lines.filter(|it| !it.is_empty())?)))
-    {
+    for (revision, lines) in diffs {
+        let Some(lines) = lines.filter(|lines| !lines.is_empty()) else { continue };
         print_line(&format!("\nrevision {revision}"));
-        lines.iter().for_each(|line| {
-            print_line(&match line.kind {
-                LineKind::Removed if has_colors() => line.to_string().red().to_string(),
-                LineKind::Added if has_colors() => line.to_string().green().to_string(),
+        for line in lines {
+            let styled_line = match line.kind {
+                LineKind::Removed if should_use_color() => line.to_string().red().to_string(),
+                LineKind::Added if should_use_color() => line.to_string().green().to_string(),
                 _ => line.to_string(),
-            })
-        });
+            };
+            print_line(&styled_line);
+        }
     }
     Ok(())
 }
 
-fn has_colors() -> bool {
-    std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty())
+fn should_use_color() -> bool {
+    std::io::stdout().is_terminal()
+        && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-async fn du(session: &Session, line: &Du) -> Result<(), Failure> {
-    let (source, _copy) = open(session, &line.offline).await?;
-    let prefix = line.prefix.as_deref().map(bytes).unwrap_or_default();
-    if line.keys {
+async fn run_du(session: &Session, args: &Du) -> Result<(), Failure> {
+    let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
+    let prefix = args.prefix.as_deref().map(argument_to_bytes).unwrap_or_default();
+    if args.keys {
         let request = KeysRequest {
             prefix,
             order: Order::Size.into(),
-            limit: line.limit,
+            limit: args.limit,
             ..Default::default()
         };
         print_report(session, &storage::keys(&source, request).await?);
         return Ok(());
     }
+
     let storage = Storage::fetch(&source, prefix).await?;
-    let report = storage.report().limit(line.limit as usize);
-    if !wants_json(session) {
+    let report = storage.report().limit(args.limit as usize);
+    if !is_json_output(session) {
         print_line(&report.text());
         return Ok(());
     }
-    let mut report = report.json();
+
+    let mut document = report.json();
     if let Some((db, parts)) = storage.parts() {
-        report["db"] =
+        document["db"] =
             parts.into_iter().map(|(name, bytes)| (name.replace(' ', "_"), bytes)).collect();
-        (report["db"]["size"], report["db"]["quota"]) = (db.bytes.into(), db.quota.into());
+        document["db"]["size"] = db.bytes.into();
+        document["db"]["quota"] = db.quota.into();
     }
-    print_line(&printable_json(&report));
+    print_line(&printable_json(&document));
     Ok(())
 }
 
-async fn list_recent(
+async fn print_recent_events(
     session: &Session,
-    line: &Events,
-    report: fn(&State) -> Report,
+    args: &Events,
+    build_report: fn(&State) -> Report,
 ) -> Result<(), Failure> {
-    let (source, _) = open(session, &Offline::default()).await?;
-    let state = source
-        .state(Span {
-            until: until(line.at),
-            event_seconds: seconds(line.since),
-            ..Span::last(1, 1)
-        })
-        .await?;
-    print_report(session, &report(&state).limit(line.limit as usize));
+    let (source, _) = open_source(session, &Offline::default()).await?;
+    let span = Span {
+        until: span_end_ms(args.at),
+        event_seconds: saturating_seconds(args.since),
+        ..Span::last(1, 1)
+    };
+    let state = source.state(span).await?;
+    print_report(session, &build_report(&state).limit(args.limit as usize));
     Ok(())
 }
 
-async fn examine(session: &Session, line: &Doctor) -> Result<u8, Failure> {
-    let (source, _copy) = open(session, &line.offline).await?;
-    let diagnosis = doctor::examine(&source, line.values).await?;
-    print_line(&if wants_json(session) {
-        printable_json(&diagnosis.json())
-    } else {
-        diagnosis.text()
-    });
+/// Prints the diagnosis and returns the exit code for it.
+async fn run_doctor(session: &Session, args: &Doctor) -> Result<u8, Failure> {
+    let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
+    let diagnosis = doctor::examine(&source, args.values).await?;
+    let output =
+        if is_json_output(session) { printable_json(&diagnosis.json()) } else { diagnosis.text() };
+    print_line(&output);
     Ok(diagnosis.exit_code())
 }
 
-async fn console(session: &Session, line: &Console) -> Result<(), Failure> {
-    let (source, _copy) = open_quietly(session, &line.offline).await?;
-    let name = line
+async fn run_console(session: &Session, args: &Console) -> Result<(), Failure> {
+    let (source, _snapshot_copy) = open_source_quietly(session, &args.offline).await?;
+    let source_name = args
         .offline
         .snapshot
         .as_ref()
         .map_or_else(|| session.endpoints().join(", "), |path| path.display().to_string());
-    let failed = |why| {
-        Failure::error(format!("the console cannot listen on port {} (--port): {why}", line.port))
+
+    let to_failure = |error| {
+        Failure::error(format!("the console cannot listen on port {} (--port): {error}", args.port))
     };
-    let listener = mainstay_console::listen(line.port).await.map_err(failed)?;
-    let port = listener.local_addr().map_err(failed)?.port();
-    let is_json = wants_json(session);
+    let listener = mainstay_console::listen(args.port).await.map_err(to_failure)?;
+    let port = listener.local_addr().map_err(to_failure)?.port();
+
+    let is_json = is_json_output(session);
     if !is_json {
         print_line(&format!(
             "The console is read-only. Press Ctrl-C to stop it.\nFrom another machine, first \
              run: ssh -L {port}:127.0.0.1:{port} THIS-HOST"
         ));
     }
-    let announce = move |link: &str| {
+
+    let announce_link = move |link: &str| {
         print_line(&if is_json {
             json!({ "link": link }).to_string()
         } else {
             format!("This link works once: {link}")
         })
     };
-    mainstay_console::serve(listener, source, name, Box::new(announce)).await.map_err(failed)
+    mainstay_console::serve(listener, source, source_name, Box::new(announce_link))
+        .await
+        .map_err(to_failure)
 }

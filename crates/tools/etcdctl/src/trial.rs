@@ -1,7 +1,8 @@
-//! Command `trial`: what would happen if a cluster changed to Mainstay (`docs/trial.md`).
+//! `etcdctl trial`: shows what would happen if a cluster switched to Mainstay (`docs/trial.md`).
 //!
-//! A private member starts from a snapshot of the cluster. Each revision that a watch reports is
-//! applied to it as one transaction, so both have the same keys at the same revisions.
+//! A private member, called the copy, starts from a snapshot of the source cluster. Each revision
+//! that a watch reports is applied to the copy as one transaction, so both sides have the same keys
+//! at the same revisions.
 
 mod compare;
 mod copy;
@@ -31,129 +32,135 @@ use crate::error::{BAD_FEATURE, Failure};
 use crate::kubeadm;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
-use compare::Sides;
-use copy::{Copy, Directory};
-use feed::{Changes, Feed};
+use compare::Comparator;
+use copy::{TrialCopy, TrialDir};
+use feed::{ChangeFeed, ChangeReceiver};
 use member_config::MemberConfig;
-use outcome::{End, Outcome};
-use resources::{MemoryLimit, at_low_priority};
+use outcome::{SideBySide, TrialError, TrialOutcome};
+use resources::{MemoryLimit, run_at_low_priority};
 
-/// Time between two looks at the cluster's revision and at the figures.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// Time that the copy gets to reach the cluster's revision at the end.
-const CATCH_UP: Duration = Duration::from_secs(60);
+/// How often the cluster's revision and the metrics are polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the copy may take to reach the cluster's revision before the final comparison.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of snapshots that a trial requests within an hour.
 const SNAPSHOTS_PER_HOUR_MAX: u32 = 4;
 /// Maximum number of consecutive attempts at a comparison that compactions keep interrupting.
 const COMPARISON_ATTEMPTS_MAX: u32 = 5;
 
-pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> {
+pub(crate) async fn run(session: &Session, args: &Trial) -> Result<(), Failure> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
         return Err(Failure::new(
             BAD_FEATURE,
             "this command supports only the simple and json output formats",
         ));
     }
-    let mut signals = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    let config =
-        line.config.clone().or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST)));
-    let memory =
-        MemoryLimit::parse(&line.memory).map_err(|error| Failure::bad_args(error.to_string()))?;
+
+    let mut signals = StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
+    let config_path =
+        args.config.clone().or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST)));
+    let memory_limit =
+        MemoryLimit::parse(&args.memory).map_err(|error| Failure::bad_args(error.to_string()))?;
     let read_config = |path: &Path| {
         MemberConfig::read(path)
             .map_err(|error| Failure::bad_args(format!("{}: {error:#}", path.display())))
     };
-    let member_config = config.as_deref().map(read_config).transpose()?;
+    let member_config = config_path.as_deref().map(read_config).transpose()?;
 
     resources::raise_oom_score();
-    let run = Run {
+    let run = TrialRun {
         session,
-        line,
-        memory,
+        args,
+        memory_limit,
         source: session.client().await?,
-        outcome: RefCell::new(Outcome::new(config.as_deref())),
+        outcome: RefCell::new(TrialOutcome::new(config_path.as_deref())),
         snapshot_times: RefCell::default(),
-        is_ending: Cell::new(false),
+        is_finishing: Cell::new(false),
     };
+
     let trial = async {
         run.check_startup(member_config).await?;
-        run.follow_until_end().await
+        run.follow_with_restarts().await
     };
-    let interrupted = async {
+    let interruption = async {
         tokio::select! {
             _ = signals.recv() => {}
-            () = run.time_is_up() => {}
+            () = run.wait_for_duration() => {}
         }
-        run.is_ending.set(true);
-        // Before the copy follows there is nothing to compare.
+        run.is_finishing.set(true);
+        // Let the final comparison run unless another signal arrives. If the copy is not
+        // following yet, there is nothing to compare, so stop immediately.
         if run.outcome.borrow().is_following {
             signals.recv().await;
         }
     };
     tokio::select! {
-        result = trial => run.outcome.borrow_mut().end = result.err(),
-        () = interrupted => {
-            // During a restart, its cause is the better explanation.
+        result = trial => run.outcome.borrow_mut().error = result.err(),
+        () = interruption => {
+            // If a restart is in progress, keep its cause, which is more informative.
             let reason = "the trial was interrupted before its final comparison".to_owned();
-            run.outcome.borrow_mut().end.get_or_insert(End::Failed(reason));
+            run.outcome.borrow_mut().error.get_or_insert(TrialError::Failed(reason));
         }
     }
+
     let outcome = run.outcome.borrow();
     match session.printer.format {
-        OutputFormat::Json => print_line(&outcome.json().to_string()),
-        _ => print_line(&outcome.text()),
+        OutputFormat::Json => print_line(&outcome.to_json().to_string()),
+        _ => print_line(&outcome.to_text()),
     }
     if outcome.is_success() { Ok(()) } else { Err(Failure::error("")) }
 }
 
-/// One trial. All its tasks run on one thread, and none holds `outcome` while it waits.
-struct Run<'a> {
+/// The state of a trial. Its futures share one thread, and none borrows `outcome` across an await.
+struct TrialRun<'a> {
     session: &'a Session,
-    line: &'a Trial,
+    args: &'a Trial,
     source: Client,
-    memory: MemoryLimit,
-    outcome: RefCell<Outcome>,
+    memory_limit: MemoryLimit,
+    outcome: RefCell<TrialOutcome>,
     /// When each snapshot was requested.
     snapshot_times: RefCell<Vec<Instant>>,
-    /// Whether the last comparison is due.
-    is_ending: Cell<bool>,
+    /// Whether the final comparison has been requested, by a signal or by `--duration`.
+    is_finishing: Cell<bool>,
 }
 
-impl Run<'_> {
-    /// Returns once the copy has followed for `--duration`.
-    async fn time_is_up(&self) {
-        while self.line.duration.is_zero() || !self.outcome.borrow().is_following {
-            sleep(INTERVAL / 10).await;
+impl TrialRun<'_> {
+    /// Waits until the copy has followed the cluster for `--duration`, or forever if that is zero.
+    async fn wait_for_duration(&self) {
+        while self.args.duration.is_zero() || !self.outcome.borrow().is_following {
+            sleep(POLL_INTERVAL / 10).await;
         }
-        sleep(self.line.duration).await;
+        sleep(self.args.duration).await;
     }
 
-    /// Checks the member's settings and files, and reads its memory before the trial adds to it.
-    async fn check_startup(&self, config: Option<MemberConfig>) -> Result<(), End> {
-        let (endpoint, status) = self.first_member().await?;
-        let baseline = metrics(&endpoint, &self.session.options()).await;
-        self.outcome.borrow_mut().baseline = baseline;
+    /// Checks the member's settings and files, and records its memory use before the trial.
+    async fn check_startup(&self, config: Option<MemberConfig>) -> Result<(), TrialError> {
+        let (endpoint, status) = self.find_reachable_member().await?;
+        let baseline_metrics = fetch_metrics(&endpoint, &self.session.options()).await;
+        self.outcome.borrow_mut().baseline_metrics = baseline_metrics;
 
         if let Some(config) = config {
-            let findings = at_low_priority(move || Ok(startup::check_member(config, &status)));
-            let findings = findings.await?;
+            let findings =
+                run_at_low_priority(move || Ok(startup::check_member(config, &status))).await?;
             self.outcome.borrow_mut().findings = findings;
         }
         Ok(())
     }
 
-    async fn follow_until_end(&self) -> Result<(), End> {
+    async fn follow_with_restarts(&self) -> Result<(), TrialError> {
         loop {
-            let reason = match self.try_one_copy().await {
-                Err(End::Restart(reason)) if !self.is_ending.get() => reason,
+            let reason = match self.run_attempt().await {
+                Err(TrialError::Restart(reason)) if !self.is_finishing.get() => reason,
                 result => return result,
             };
+
             let is_recent = |time: &&Instant| time.elapsed() < Duration::from_hours(1);
-            let snapshots = self.snapshot_times.borrow().iter().filter(is_recent).count() as u32;
-            if snapshots >= SNAPSHOTS_PER_HOUR_MAX {
-                return Err(End::Failed(format!(
-                    "{reason}. The trial stopped after {snapshots} snapshots within an hour: run \
-                     it at a quieter time, on a faster host, or with more --memory"
+            let snapshot_count =
+                self.snapshot_times.borrow().iter().filter(is_recent).count() as u32;
+            if snapshot_count >= SNAPSHOTS_PER_HOUR_MAX {
+                return Err(TrialError::Failed(format!(
+                    "{reason}. The trial stopped after {snapshot_count} snapshots within an \
+                     hour: run it at a quieter time, on a faster host, or with more --memory"
                 )));
             }
 
@@ -162,215 +169,266 @@ impl Run<'_> {
                 let mut outcome = self.outcome.borrow_mut();
                 outcome.restarts += 1;
                 outcome.is_following = false;
-                outcome.end = Some(End::Restart(reason));
+                outcome.error = Some(TrialError::Restart(reason));
             }
-            sleep(Duration::from_secs(4u64.pow(snapshots.max(1)))).await;
+            sleep(Duration::from_secs(4u64.pow(snapshot_count.max(1)))).await;
         }
     }
 
     /// Creates a copy and follows the cluster with it, within the limits of memory and disk space.
-    async fn try_one_copy(&self) -> Result<(), End> {
-        let (endpoint, status) = self.first_member().await?;
-        if self.line.hash {
+    async fn run_attempt(&self) -> Result<(), TrialError> {
+        let (endpoint, status) = self.find_reachable_member().await?;
+        if self.args.hash {
             compare::check_hash_cost(&status)?;
         }
-        let program = copy::own_program(self.line)?;
-        self.memory.check_space(&self.line.dir, copy::disk_bytes(status.db_size))?;
-        let directory = Directory::new(&self.line.dir)?;
+
+        let mainstay_binary = copy::find_mainstay_binary(self.args)?;
+        self.memory_limit.check_space(&self.args.dir, copy::required_disk_bytes(status.db_size))?;
+        let directory = TrialDir::new(&self.args.dir)?;
         let root = directory.path();
 
-        let work = async {
+        let attempt = async {
             let quota_bytes = self.quota_bytes(&status);
-            let snapshot = root.join(copy::SNAPSHOT);
+            let snapshot_path = root.join(copy::SNAPSHOT_FILE_NAME);
             self.snapshot_times.borrow_mut().push(Instant::now());
             let (mut feed, changes) =
-                Feed::start(self.session.client().await?, self.memory).await?;
+                ChangeFeed::start(self.session.client().await?, self.memory_limit).await?;
+            let download =
+                download::download_snapshot(self.session, &endpoint, quota_bytes, &snapshot_path);
             tokio::select! {
-                result = download::download(self.session, &endpoint, quota_bytes, &snapshot) => result?,
-                end = feed.stopped() => return Err(end),
+                result = download => result?,
+                error = feed.stopped() => return Err(error),
             }
 
-            // Lists are timed with TLS on both sides, or on neither.
+            // To keep list timings comparable, the copy uses TLS only if the cluster does.
             let has_tls = self.session.options().have_tls(std::slice::from_ref(&endpoint));
-            let upstream = self.line.upstream.as_deref();
-            let copy = Copy::start(&program, upstream, root, has_tls, self.memory).await?;
+            let upstream_binary = self.args.upstream.as_deref();
+            let copy = TrialCopy::start(
+                &mainstay_binary,
+                upstream_binary,
+                root,
+                has_tls,
+                self.memory_limit,
+            )
+            .await?;
             tokio::select! {
                 biased;
-                end = feed.stopped() => Err(end),
-                result = self.follow_copy(&copy, changes, &endpoint, &status) => result,
+                error = feed.stopped() => Err(error),
+                result = self.replicate_and_compare(&copy, changes, &endpoint, &status) => result,
             }
         };
+
         tokio::select! {
-            result = work => result,
-            Err(error) = self.memory.enforce(root) => Err(error.into()),
+            result = attempt => result,
+            Err(error) = self.memory_limit.enforce(root) => Err(error.into()),
         }
     }
 
     /// Returns the member's quota. etcd 3.5 reports it only as a metric.
     fn quota_bytes(&self, status: &pb::StatusResponse) -> Option<u64> {
-        let metric = self.outcome.borrow().baseline.get("etcd_server_quota_backend_bytes");
-        let quota = [status.db_size_quota, metric.unwrap_or(0.0) as i64];
-        let quota = quota.into_iter().find(|bytes| *bytes != 0)?;
+        let metric = self.outcome.borrow().baseline_metrics.get("etcd_server_quota_backend_bytes");
+        let candidates = [status.db_size_quota, metric.unwrap_or(0.0) as i64];
+        let quota = candidates.into_iter().find(|bytes| *bytes != 0)?;
         // A negative quota is unlimited.
         Some(u64::try_from(quota).unwrap_or(u64::MAX))
     }
 
-    async fn follow_copy(
+    /// Replicates changes to the copy and compares both sides, until the final comparison is done.
+    async fn replicate_and_compare(
         &self,
-        copy: &Copy,
-        changes: Changes,
+        copy: &TrialCopy,
+        changes: ChangeReceiver,
         endpoint: &str,
         status: &pb::StatusResponse,
-    ) -> Result<(), End> {
-        let sides = Sides { session: self.session, source: &self.source, copy: &copy.client };
-        let applied = Cell::new(compare::revision(&copy.client).await?.revision);
-        let list =
+    ) -> Result<(), TrialError> {
+        let comparator =
+            Comparator { session: self.session, source: &self.source, copy: &copy.client };
+        let applied_revision = Cell::new(compare::read_header(&copy.client).await?.revision);
+        let list_members =
             async || self.source.cluster().member_list(pb::MemberListRequest::default()).await;
-        let members = self.session.retry(&self.source, list).await?.into_inner().members.len();
+        let member_count =
+            self.session.retry(&self.source, list_members).await?.into_inner().members.len();
+
         {
             let mut outcome = self.outcome.borrow_mut();
-            if outcome.source.is_empty() {
-                outcome.findings.extend(startup::check_cluster(status, members, copy.had_auth));
+            if outcome.source_description.is_empty() {
+                outcome.findings.extend(startup::check_cluster(
+                    status,
+                    member_count,
+                    copy.had_auth,
+                ));
             }
-            (outcome.is_following, outcome.start_times) = (true, copy.start_times);
-            outcome.end = None;
-            outcome.source = format!("etcd {} at {endpoint}", status.version);
+            outcome.is_following = true;
+            outcome.startup_times = copy.startup_times;
+            outcome.error = None;
+            outcome.source_description = format!("etcd {} at {endpoint}", status.version);
         }
-        let cluster = status.header.unwrap_or_default().cluster_id;
+
+        let cluster_id = status.header.unwrap_or_default().cluster_id;
         let is_done = Cell::new(false);
-        let follow = follow::follow(sides.copy, changes, &applied, &is_done, &self.outcome);
-        let compare = async {
-            self.compare_until_end(sides, copy, &applied, endpoint).await?;
+        let replication = follow::replicate_changes(
+            comparator.copy,
+            changes,
+            &applied_revision,
+            &is_done,
+            &self.outcome,
+        );
+        let comparison = async {
+            self.compare_periodically(comparator, copy, &applied_revision, endpoint).await?;
             is_done.set(true);
             Ok(())
         };
-        let ended = tokio::select! {
-            ended = async { tokio::try_join!(follow, compare) } => ended.map(drop),
-            failed = self.observe(copy, &applied, cluster, endpoint) => failed,
+        let result = tokio::select! {
+            result = async { tokio::try_join!(replication, comparison) } => result.map(drop),
+            result = self.monitor_progress(copy, &applied_revision, cluster_id, endpoint) => result,
         };
-        ended.map_err(|end| copy.explain(end))
+        result.map_err(|error| copy.explain_failure(error))
     }
 
-    /// Returns the first endpoint that answers. Its figures stand for the cluster.
-    async fn first_member(&self) -> Result<(String, pb::StatusResponse), End> {
-        let mut why = String::new();
+    /// Returns the first endpoint that responds. Its status and metrics represent the cluster.
+    async fn find_reachable_member(&self) -> Result<(String, pb::StatusResponse), TrialError> {
+        let mut last_error = String::new();
         for endpoint in self.session.endpoints() {
-            match self.status(&endpoint).await {
+            match self.fetch_status(&endpoint).await {
                 Ok(status) => return Ok((endpoint, status)),
-                Err(failure) => why = format!("{endpoint}: {}", failure.message),
+                Err(failure) => last_error = format!("{endpoint}: {}", failure.message),
             }
         }
-        Err(if self.outcome.borrow().restarts > 0 { End::Restart(why) } else { End::Failed(why) })
+
+        // After a restart the endpoints are known to be valid, so the outage may be temporary.
+        Err(if self.outcome.borrow().restarts > 0 {
+            TrialError::Restart(last_error)
+        } else {
+            TrialError::Failed(last_error)
+        })
     }
 
-    async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, Failure> {
+    async fn fetch_status(&self, endpoint: &str) -> Result<pb::StatusResponse, Failure> {
         let mut maintenance = self.session.connect(endpoint).await?.maintenance();
-        let status = maintenance.status(pb::StatusRequest {});
-        Ok(self.session.with_command_timeout(status).await?.into_inner())
+        let call = maintenance.status(pb::StatusRequest {});
+        Ok(self.session.with_command_timeout(call).await?.into_inner())
     }
 
-    /// Compares the keys now and then, and compacts the copy in between as the cluster does.
-    async fn compare_until_end(
+    /// Compares the keys every `--compare-every`, and mirrors the cluster's compactions.
+    /// Returns after the final comparison.
+    async fn compare_periodically(
         &self,
-        sides: Sides<'_>,
-        copy: &Copy,
-        applied: &Cell<i64>,
+        comparator: Comparator<'_>,
+        copy: &TrialCopy,
+        applied_revision: &Cell<i64>,
         endpoint: &str,
-    ) -> Result<(), End> {
-        let mut due = Instant::now();
-        let mut compacted = 0;
+    ) -> Result<(), TrialError> {
+        let mut next_comparison_time = Instant::now();
+        let mut compact_revision = 0;
         let mut attempts = 0;
+
         loop {
-            let is_last = self.is_ending.get();
-            if is_last {
-                let reach = async {
-                    let wanted = sides.source_header().await?.revision;
-                    while applied.get() < wanted {
-                        sleep(INTERVAL / 100).await;
+            let is_final = self.is_finishing.get();
+            if is_final {
+                let catch_up = async {
+                    let target_revision = comparator.source_header().await?.revision;
+                    while applied_revision.get() < target_revision {
+                        sleep(POLL_INTERVAL / 100).await;
                     }
-                    Ok::<(), End>(())
+                    Ok::<(), TrialError>(())
                 };
-                let late = |_| {
-                    End::Failed(
+                let timeout_error = |_| {
+                    TrialError::Failed(
                         "the copy did not receive the cluster's latest revision in time".to_owned(),
                     )
                 };
-                timeout(CATCH_UP, reach).await.map_err(late)??;
+                timeout(CATCH_UP_TIMEOUT, catch_up).await.map_err(timeout_error)??;
             }
-            let compaction = timeout(CATCH_UP, sides.follow_compaction(compacted, applied.get()));
+
+            let compaction = timeout(
+                CATCH_UP_TIMEOUT,
+                comparator.mirror_compaction(compact_revision, applied_revision.get()),
+            );
             if let Some(revision) = compaction.await.unwrap_or(Ok(None))? {
-                compacted = revision;
+                compact_revision = revision;
                 self.outcome.borrow_mut().compactions += 1;
             }
-            if is_last || Instant::now() >= due {
+
+            if is_final || Instant::now() >= next_comparison_time {
                 attempts += 1;
-                let equal = sides.compare(applied.get(), self.line.hash).await?;
-                let is_finished = equal.is_some() || attempts >= COMPARISON_ATTEMPTS_MAX;
-                if let Some(equal) = equal {
-                    let figures = self.figures(copy, endpoint).await;
-                    let lists = sides.time_lists(&equal).await?;
-                    self.outcome.borrow_mut().add_comparison(equal, figures, lists);
-                    if is_last {
+                let summary = comparator.compare(applied_revision.get(), self.args.hash).await?;
+                let is_round_over = summary.is_some() || attempts >= COMPARISON_ATTEMPTS_MAX;
+                if let Some(summary) = summary {
+                    let metrics = self.fetch_both_metrics(copy, endpoint).await;
+                    let list_timings = comparator.time_lists(&summary).await?;
+                    self.outcome.borrow_mut().add_comparison(summary, metrics, list_timings);
+                    if is_final {
                         return Ok(());
                     }
-                } else if is_last && is_finished {
+                } else if is_final && is_round_over {
                     let reason = "compactions or outages kept interrupting the final comparison";
-                    return Err(End::Failed(reason.to_owned()));
+                    return Err(TrialError::Failed(reason.to_owned()));
                 }
-                if is_finished {
+
+                if is_round_over {
                     attempts = 0;
-                    due = Instant::now() + self.line.compare_every;
+                    next_comparison_time = Instant::now() + self.args.compare_every;
                 }
             }
-            sleep(INTERVAL / 2).await;
+
+            sleep(POLL_INTERVAL / 2).await;
         }
     }
 
-    /// Keeps the live view current. Returns only if the copy cannot go on.
-    async fn observe(
+    /// Checks both sides and refreshes the live view. Returns only if the copy cannot continue.
+    async fn monitor_progress(
         &self,
-        copy: &Copy,
-        applied: &Cell<i64>,
-        cluster: u64,
+        copy: &TrialCopy,
+        applied_revision: &Cell<i64>,
+        cluster_id: u64,
         endpoint: &str,
-    ) -> Result<(), End> {
-        let sides = Sides { session: self.session, source: &self.source, copy: &copy.client };
-        let view = std::io::stderr().is_terminal().then(|| progress::wait("following"));
+    ) -> Result<(), TrialError> {
+        let comparator =
+            Comparator { session: self.session, source: &self.source, copy: &copy.client };
+        let live_view =
+            if std::io::stderr().is_terminal() { Some(progress::wait("following")) } else { None };
+
         loop {
             copy.check_health()?;
-            let reached = applied.get();
-            // The cluster may be away, and the view then stays as it is.
-            if let Ok(Ok(header)) = timeout(INTERVAL, sides.source_header()).await {
-                if header.cluster_id != cluster || header.revision < reached {
-                    return Err(End::Restart("the cluster was restored or replaced".to_owned()));
+            let copy_revision = applied_revision.get();
+            // While the cluster is unreachable, the live view keeps its last contents.
+            if let Ok(Ok(header)) = timeout(POLL_INTERVAL, comparator.source_header()).await {
+                if header.cluster_id != cluster_id || header.revision < copy_revision {
+                    return Err(TrialError::Restart(
+                        "the cluster was restored or replaced".to_owned(),
+                    ));
                 }
-                if let Some(view) = &view {
-                    let figures = self.figures(copy, endpoint).await;
-                    self.outcome.borrow_mut().set_figures(figures);
-                    self.show(view, header.revision.saturating_sub(applied.get()).max(0));
+                if let Some(live_view) = &live_view {
+                    let metrics = self.fetch_both_metrics(copy, endpoint).await;
+                    self.outcome.borrow_mut().update_metrics(metrics);
+                    let lag = header.revision.saturating_sub(applied_revision.get()).max(0);
+                    self.update_live_view(live_view, lag);
                 }
             }
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn show(&self, view: &ProgressBar, behind: i64) {
+    fn update_live_view(&self, live_view: &ProgressBar, lag: i64) {
         let table = self.outcome.borrow().live_view();
-        let next = if self.is_ending.get() {
+        let hint = if self.is_finishing.get() {
             "running the final comparison"
         } else {
             "press Ctrl-C to end the trial"
         };
-        view.set_message(format!("{table}\n\n{behind} revisions behind; {next}"));
+        live_view.set_message(format!("{table}\n\n{lag} revisions behind; {hint}"));
     }
 
-    /// Returns the metrics of etcd and of the copy. Those that cannot be read are empty.
-    async fn figures(&self, copy: &Copy, endpoint: &str) -> [Metrics; 2] {
-        [metrics(endpoint, &self.session.options()).await, metrics(&copy.url, &copy.options).await]
+    async fn fetch_both_metrics(&self, copy: &TrialCopy, endpoint: &str) -> SideBySide<Metrics> {
+        SideBySide {
+            upstream: fetch_metrics(endpoint, &self.session.options()).await,
+            mainstay: fetch_metrics(&copy.url, &copy.options).await,
+        }
     }
 }
 
-async fn metrics(endpoint: &str, options: &Options) -> Metrics {
-    let text = timeout(INTERVAL * 5, http_get(endpoint, options, "/metrics")).await;
-    Metrics::parse(&text.ok().and_then(Result::ok).unwrap_or_default())
+/// Scrapes `/metrics`. Returns empty metrics if the request fails or times out.
+async fn fetch_metrics(endpoint: &str, options: &Options) -> Metrics {
+    let response = timeout(POLL_INTERVAL * 5, http_get(endpoint, options, "/metrics")).await;
+    Metrics::parse(&response.ok().and_then(Result::ok).unwrap_or_default())
 }

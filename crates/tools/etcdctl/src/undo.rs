@@ -1,8 +1,8 @@
-//! The command `archive undo`, which puts keys of a past moment back into a live cluster.
+//! `etcdctl archive undo`: restores keys from an earlier point in time into a live cluster.
 //!
-//! The command only uses ranges and transactions, so it works with upstream etcd too. Each key gets
-//! a revision of its own, because a watch of Kubernetes resumes behind the last revision that it
-//! saw.
+//! The command uses only range requests and transactions, so it also works with upstream etcd.
+//! Each key is written in its own revision, because a Kubernetes watch resumes after the last
+//! revision it saw and could otherwise miss the rest of a transaction.
 
 mod cluster;
 mod kinds;
@@ -22,207 +22,256 @@ use mainstay_cli::archive::Undo;
 use mainstay_cli::json::{Json, Object};
 use mainstay_etcdutl::archive::{Past, Selector, show_key};
 use mainstay_kube_objects::printable_text;
+use mainstay_proto::mvccpb::KeyValue;
 use tonic::Code;
 
 use crate::error::Failure;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
-use cluster::Cluster;
-use metadata::{Metadata, NAMESPACES};
-use namespace::Deletions;
-use plan::{Action, Step};
+use cluster::LiveCluster;
+use metadata::{NAMESPACES_PREFIX, ObjectMetadata};
+use namespace::NamespaceDeletions;
+use plan::{UndoAction, UndoStep};
 use safety::LiveObjects;
 
-/// Time between two stages, in which the garbage collector of Kubernetes sees the earlier one.
+/// Pause between stages, so that the Kubernetes garbage collector sees the earlier stage first.
 const STAGE_PAUSE: Duration = Duration::from_secs(2);
-/// Time in which Kubernetes may delete an object again, before the keys are read once more.
+/// How long to wait before checking whether Kubernetes has deleted restored objects again.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
-    let selector = Selector::new(&line.selection).map_err(failure)?;
-    let selector = selector
+pub(crate) async fn run(session: &Session, args: &Undo) -> Result<(), Failure> {
+    let selector = Selector::new(&args.selection)
+        .map_err(to_failure)?
         .ok_or_else(|| Failure::bad_args("select keys with --namespace, --prefix or --match"))?;
-    // Before the replay, which may take minutes.
-    let cluster = Cluster { session, client: session.client().await? };
-    let past = open_past(&cluster, line, &selector).await?;
-    let mut live = BTreeMap::new();
-    let header = cluster.scan(&selector, |kv| live.insert(kv.key.clone(), kv).is_none()).await?;
-    if let Some(theirs) = past.cluster.filter(|id| *id != header.cluster_id && !line.force) {
+
+    // Connect first, so that an error is reported before the replay, which may take minutes.
+    let cluster = LiveCluster { session, client: session.client().await? };
+    let past_state = replay_archive(&cluster, args, &selector).await?;
+
+    let mut live_kvs = BTreeMap::new();
+    let collect_kv = |kv: KeyValue| {
+        let previous_kv = live_kvs.insert(kv.key.clone(), kv);
+        previous_kv.is_none()
+    };
+    let header = cluster.scan(&selector, collect_kv).await?;
+    if let Some(archive_cluster_id) =
+        past_state.cluster.filter(|id| *id != header.cluster_id && !args.force)
+    {
         return Err(Failure::error(format!(
-            "the archive belongs to cluster {theirs:x}, but the endpoint belongs to cluster \
-             {:x}: check both, or pass --force",
+            "the archive belongs to cluster {archive_cluster_id:x}, but the endpoint belongs \
+             to cluster {:x}: check both, or pass --force",
             header.cluster_id
         )));
     }
-    let mut steps = plan::steps(past.read(&selector).map_err(failure)?, live, line);
-    let live = LiveObjects::read(&cluster, &steps).await?;
-    kubernetes::arrange(&mut steps, &live);
-    kubernetes::check(&cluster, &past, &steps, line.force).await?;
-    services::check(&cluster, &steps).await?;
-    if line.apply {
-        let written = async {
-            write(&cluster, &mut steps, &live).await?;
-            read_again(&cluster, &selector, &mut steps).await
+
+    let old_kvs = past_state.read(&selector).map_err(to_failure)?;
+    let mut steps = plan::build_steps(old_kvs, live_kvs, args);
+    let live_objects = LiveObjects::read(&cluster, &steps).await?;
+    kubernetes::arrange_steps(&mut steps, &live_objects);
+    kubernetes::check_plan(&cluster, &past_state, &steps, args.force).await?;
+    services::check_address_conflicts(&cluster, &steps).await?;
+
+    if args.apply {
+        let apply_and_verify = async {
+            apply_steps(&cluster, &mut steps, &live_objects).await?;
+            mark_deleted_again(&cluster, &selector, &mut steps).await
         };
-        written.await.map_err(|it| Failure {
-            message: format!("{}; run the command again to continue", it.message),
-            ..it
+        apply_and_verify.await.map_err(|error| Failure {
+            message: format!("{}; run the command again to continue", error.message),
+            ..error
         })?;
     }
-    print(session, &steps, past.revision(), line.apply);
-    if !line.apply && line.moment.to_time.is_some() {
-        print_error(&format!("to apply this plan, pass --to-revision {} --apply", past.revision()));
+
+    print_steps(session, &steps, past_state.revision(), args.apply);
+    if !args.apply && args.moment.to_time.is_some() {
+        print_error(&format!(
+            "to apply this plan, pass --to-revision {} --apply",
+            past_state.revision()
+        ));
     }
-    result(&steps)
+    check_outcome(&steps)
 }
 
-fn failure(error: impl std::fmt::Display) -> Failure {
+fn to_failure(error: impl std::fmt::Display) -> Failure {
     Failure::error(printable_text(&format!("{error:#}")))
 }
 
-async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+async fn run_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(failure)?.map_err(failure)
+    tokio::task::spawn_blocking(work).await.map_err(to_failure)?.map_err(to_failure)
 }
 
-/// Replays the archive to the wanted moment, or else to the one before the namespace was deleted.
-async fn open_past(
-    cluster: &Cluster<'_>,
+/// Replays the archive to the requested point in time. With `--namespace`, the default is just
+/// before the namespace was deleted.
+async fn replay_archive(
+    cluster: &LiveCluster<'_>,
     args: &Undo,
     selector: &Selector,
 ) -> Result<Past, Failure> {
     let Undo { source, mut moment, selection, scratch, .. } = args.clone();
-    let has_moment = moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
+    let has_explicit_target =
+        moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
+
     let mut deletions = None;
-    if let Some(name) = selection.namespace.filter(|_| !has_moment) {
-        let key = format!("{NAMESPACES}{name}").into_bytes();
-        let live = cluster.get(&key).await?;
-        let exists = live.is_some_and(|kv| {
-            Metadata::of(&key, &kv.value).is_none_or(|object| !object.is_deleted)
+    if let Some(name) = selection.namespace.filter(|_| !has_explicit_target) {
+        let key = format!("{NAMESPACES_PREFIX}{name}").into_bytes();
+        let live_namespace = cluster.get(&key).await?;
+        let namespace_exists = live_namespace.is_some_and(|kv| {
+            ObjectMetadata::decode(&key, &kv.value).is_none_or(|object| !object.is_terminating)
         });
 
-        let now = cluster.revision(&key).await?;
+        let current_revision = cluster.revision(&key).await?;
         let args = args.clone();
         let selector = selector.clone();
-        deletions = blocking(move || Deletions::find(&args, &selector, &key, now)).await?;
-        moment.to_revision = deletions.as_ref().map(Deletions::revision);
+        deletions = run_blocking(move || {
+            NamespaceDeletions::find(&args, &selector, &key, current_revision)
+        })
+        .await?;
+        moment.to_revision = deletions.as_ref().map(NamespaceDeletions::target_revision);
         match moment.to_revision {
-            // The user may mean a later mistake, and would get the objects of an earlier namespace.
-            Some(before) if exists => {
+            // The user may want to undo a later mistake, but would get the objects of an
+            // earlier namespace with the same name.
+            Some(target_revision) if namespace_exists => {
                 return Err(Failure::error(format!(
-                    "namespace {name} exists: pass --to-revision {before} for the state \
+                    "namespace {name} exists: pass --to-revision {target_revision} for the state \
                      before its last deletion, or choose another point in time"
                 )));
             }
-            Some(before) => {
-                print_error(&format!("namespace {name} was deleted at revision {}", before + 1))
-            }
+            Some(target_revision) => print_error(&format!(
+                "namespace {name} was deleted at revision {}",
+                target_revision + 1
+            )),
             None => {}
         }
     }
 
-    let past = blocking(move || Past::open(&source, moment, &scratch)).await?;
-    let doubt = match deletions {
-        Some(deletions) => deletions.doubt(&past.read(selector).map_err(failure)?),
-        None => past.doubt.clone(),
+    let past_state = run_blocking(move || Past::open(&source, moment, &scratch)).await?;
+    let ambiguity = match deletions {
+        Some(deletions) => {
+            deletions.describe_ambiguity(&past_state.read(selector).map_err(to_failure)?)
+        }
+        None => past_state.doubt.clone(),
     };
-    doubt.map_or(Ok(past), |why| Err(Failure::error(why)))
+    match ambiguity {
+        Some(message) => Err(Failure::error(message)),
+        None => Ok(past_state),
+    }
 }
 
-/// Writes the steps in their order, and marks those whose key has changed since the plan.
-async fn write(
-    cluster: &Cluster<'_>,
-    steps: &mut [Step],
-    live: &LiveObjects,
+/// Writes the steps in order, marking those that are rejected or conflict with a newer write.
+async fn apply_steps(
+    cluster: &LiveCluster<'_>,
+    steps: &mut [UndoStep],
+    live_objects: &LiveObjects,
 ) -> Result<(), Failure> {
     services::reserve_node_ports(cluster, steps).await?;
+
     let progress = mainstay_cli::progress::percent();
-    let mut stage = None;
-    for at in 0..steps.len() {
-        progress.set_position((at * 100 / steps.len()) as u64);
-        let step = &mut steps[at];
-        if !step.action.writes() {
+    let mut current_stage = None;
+    for index in 0..steps.len() {
+        progress.set_position((index * 100 / steps.len()) as u64);
+        let step = &mut steps[index];
+        if !step.action.is_write() {
             continue;
         }
-        if stage.replace(step.stage).is_some_and(|before| before != step.stage) {
+
+        let previous_stage = current_stage.replace(step.stage);
+        if previous_stage.is_some_and(|stage| stage != step.stage) {
             tokio::time::sleep(STAGE_PAUSE).await;
         }
-        let value = (step.action != Action::Delete).then(|| step.kv.value.clone());
-        match cluster.replace(&step.kv.key, step.seen, value).await? {
-            Ok(Some(revision)) => step.written = Some(revision),
-            Ok(None) => step.action = Action::Conflict,
+
+        let value = (step.action != UndoAction::Delete).then(|| step.kv.value.clone());
+        match cluster.compare_and_swap(&step.kv.key, step.live_mod_revision, value).await? {
+            Ok(Some(revision)) => step.write_revision = Some(revision),
+            Ok(None) => step.action = UndoAction::Conflict,
             Err(status)
                 if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) =>
             {
-                (step.action, step.refusal) = (Action::Refused, Some(status))
+                step.action = UndoAction::Refused;
+                step.rejection = Some(status);
             }
             Err(status) => return Err(status.into()),
         }
-        if step.written.is_none() && step.old.is_some() {
-            safety::restrict_after_failure(steps, live);
+
+        if step.write_revision.is_none() && step.old_object.is_some() {
+            safety::reapply_safety_rules(steps, live_objects);
         }
     }
     Ok(())
 }
 
-/// Marks the keys that were written, and have been deleted since.
-async fn read_again(
-    cluster: &Cluster<'_>,
+/// Reads the restored keys back, and marks those that have been deleted since they were written.
+async fn mark_deleted_again(
+    cluster: &LiveCluster<'_>,
     selector: &Selector,
-    steps: &mut [Step],
+    steps: &mut [UndoStep],
 ) -> Result<(), Failure> {
-    let is_put = |step: &&mut Step| step.written.is_some() && step.action != Action::Delete;
-    let mut put: BTreeMap<_, _> =
-        steps.iter_mut().filter(is_put).map(|it| (it.kv.key.clone(), it)).collect();
-    if put.values().any(|step| step.old.is_some()) {
-        let _waiting = mainstay_cli::progress::wait("checking that Kubernetes keeps the objects");
+    let was_put =
+        |step: &&mut UndoStep| step.write_revision.is_some() && step.action != UndoAction::Delete;
+    let put_steps: BTreeMap<_, _> =
+        steps.iter_mut().filter(was_put).map(|step| (step.kv.key.clone(), step)).collect();
+    if put_steps.values().any(|step| step.old_object.is_some()) {
+        let _spinner = mainstay_cli::progress::wait("checking that Kubernetes keeps the objects");
         tokio::time::sleep(SETTLE_TIME).await;
     }
-    let mut kept = BTreeSet::new();
-    let visit = |kv: mainstay_proto::mvccpb::KeyValue| {
-        let is_ours = put.get(&kv.key).is_some_and(|step| Some(kv.create_revision) <= step.written);
-        if is_ours && Metadata::of(&kv.key, &kv.value).is_none_or(|it| !it.is_deleted) {
-            kept.insert(kv.key);
+
+    let mut surviving_keys = BTreeSet::new();
+    let record_survivor = |kv: KeyValue| {
+        // A later create revision means that the key was deleted and then recreated.
+        let is_restored_key = put_steps
+            .get(&kv.key)
+            .is_some_and(|step| Some(kv.create_revision) <= step.write_revision);
+        if is_restored_key
+            && ObjectMetadata::decode(&kv.key, &kv.value)
+                .is_none_or(|object| !object.is_terminating)
+        {
+            surviving_keys.insert(kv.key);
         }
         true
     };
-    cluster.scan(selector, visit).await?;
-    put.retain(|key, _| !kept.contains(key));
-    put.into_values().for_each(|step| step.action = Action::DeletedAgain);
+    cluster.scan(selector, record_survivor).await?;
+
+    for (key, step) in put_steps {
+        if !surviving_keys.contains(&key) {
+            step.action = UndoAction::DeletedAgain;
+        }
+    }
     Ok(())
 }
 
-/// Fails if a key is not as the plan wanted it.
-fn result(steps: &[Step]) -> Result<(), Failure> {
-    let has = |action| steps.iter().any(|step| step.action == action);
-    let refused = steps.iter().find_map(|step| Some((&step.kv.key, step.refusal.as_ref()?)));
-    Err(match refused {
-        Some((key, status)) => failure(format!(
+/// Fails if a step did not succeed, or was skipped for a reason that the user must resolve.
+fn check_outcome(steps: &[UndoStep]) -> Result<(), Failure> {
+    let has_action = |action| steps.iter().any(|step| step.action == action);
+    let first_rejection =
+        steps.iter().find_map(|step| Some((&step.kv.key, step.rejection.as_ref()?)));
+
+    Err(match first_rejection {
+        Some((key, status)) => to_failure(format!(
             "some keys were rejected, such as {}: {}",
             show_key(key),
             status.message()
         )),
-        None if has(Action::DeletedAgain) => Failure::error(
+        None if has_action(UndoAction::DeletedAgain) => Failure::error(
             "some keys were deleted again. Find out which client or controller deleted them \
              before you repeat this command. If it was the garbage collector of Kubernetes, \
              restart kube-controller-manager first",
         ),
-        None if has(Action::Conflict) => Failure::error(
+        None if has_action(UndoAction::Conflict) => Failure::error(
             "some keys have changed in the meantime or were recreated by a controller; run \
              the command again to make a new plan for them",
         ),
-        None if has(Action::SkipUnknown) => Failure::error(
+        None if has_action(UndoAction::SkipUnknown) => Failure::error(
             "some Kubernetes objects are skipped, because they or related objects are encrypted, \
              cannot be decoded, or are not stored under /registry/: restore them with kubectl \
              (docs/archive.md)",
         ),
-        None if has(Action::SkipOwnerMissing) => Failure::error(
+        None if has_action(UndoAction::SkipOwnerMissing) => Failure::error(
             "some objects are skipped, because Kubernetes deletes an object without an owner: \
              select their owners too, or restore the owners first. An encrypted owner cannot be \
              identified",
         ),
-        None if has(Action::SkipClaims) => Failure::error(
+        None if has_action(UndoAction::SkipClaims) => Failure::error(
             "some objects are skipped, because stopping pods could delete a claim that is \
              terminating, encrypted, or subject to whenScaled: Delete. Set the volumes' reclaim \
              policy to Retain before you change these objects with kubectl",
@@ -231,38 +280,45 @@ fn result(steps: &[Step]) -> Result<(), Failure> {
     })
 }
 
-fn print(session: &Session, steps: &[Step], revision: i64, is_applied: bool) {
+fn print_steps(session: &Session, steps: &[UndoStep], revision: i64, is_applied: bool) {
     if session.printer.format == OutputFormat::Json {
-        let step = |step: &Step| {
+        let step_to_json = |step: &UndoStep| {
             Object::default()
-                .text("action", step.action.words())
+                .text("action", step.action.label())
                 .with("key", Json::bytes(&step.kv.key))
                 .text("effect", step.effect().unwrap_or_default())
                 .end()
         };
-        let json =
-            Object::default().number("revision", revision).with("applied", Json::Bool(is_applied));
-        return print_line(
-            &json.with("keys", Json::List(steps.iter().map(step).collect())).end().line(),
-        );
+        let document = Object::default()
+            .number("revision", revision)
+            .with("applied", Json::Bool(is_applied))
+            .with("keys", Json::List(steps.iter().map(step_to_json).collect()))
+            .end();
+        print_line(&document.line());
+        return;
     }
-    let width = steps.iter().map(|step| step.action.words().len()).max().unwrap_or(0);
+
+    let width = steps.iter().map(|step| step.action.label().len()).max().unwrap_or(0);
     for step in steps {
         let effect = step.effect().map(|effect| format!("  ({effect})")).unwrap_or_default();
-        print_line(&format!("{:width$}  {}{effect}", step.action.words(), show_key(&step.kv.key)));
+        print_line(&format!("{:width$}  {}{effect}", step.action.label(), show_key(&step.kv.key)));
     }
-    let count = |action| steps.iter().filter(|step| step.action == action).count();
-    let [put, overwritten, deleted] =
-        [Action::PutBack, Action::Overwrite, Action::Delete].map(count);
-    let skipped = steps.len() - put - overwritten - deleted;
-    print_line(&if is_applied {
+
+    let count_steps = |action| steps.iter().filter(|step| step.action == action).count();
+    let put_count = count_steps(UndoAction::PutBack);
+    let overwrite_count = count_steps(UndoAction::Overwrite);
+    let delete_count = count_steps(UndoAction::Delete);
+    let skip_count = steps.len() - put_count - overwrite_count - delete_count;
+    let summary = if is_applied {
         format!(
-            "as of revision {revision}: put back {put}, overwrote {overwritten}, deleted {deleted}, skipped {skipped}"
+            "as of revision {revision}: put back {put_count}, overwrote {overwrite_count}, \
+             deleted {delete_count}, skipped {skip_count}"
         )
     } else {
         format!(
-            "as of revision {revision}: would put back {put}, overwrite {overwritten}, delete \
-             {deleted}, skip {skipped}. Nothing was changed (pass --apply)"
+            "as of revision {revision}: would put back {put_count}, overwrite {overwrite_count}, \
+             delete {delete_count}, skip {skip_count}. Nothing was changed (pass --apply)"
         )
-    });
+    };
+    print_line(&summary);
 }

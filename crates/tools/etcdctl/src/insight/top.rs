@@ -1,4 +1,4 @@
-//! `etcdctl top`: fetches the lists once per second, and follows the keyboard.
+//! `etcdctl top`: refreshes the cluster's activity every second and handles keyboard input.
 
 mod screen;
 
@@ -17,143 +17,181 @@ use ratatui::crossterm::event::{self, Event};
 use crate::error::Failure;
 use crate::output::print_line;
 use crate::session::Session;
-use screen::{Data, Screen};
+use screen::{Screen, ScreenData};
 
-const REFRESH: Duration = Duration::from_secs(1);
-/// Slow requests and events are listed for this long.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How far back slow requests and events are listed.
 const EVENT_SECONDS: u32 = 86_400;
-/// Seconds that the line of requests shows.
+/// The time covered by the request rate sparkline.
 const TREND_SECONDS: u32 = 60;
 
-/// What the screen wants to show.
+/// Selects the data to fetch for the screen.
 #[derive(Clone, Debug, PartialEq)]
-struct Question {
+struct ScreenQuery {
     view: View,
     span: Span,
-    /// What Enter has opened, the newest last.
-    opened: Vec<Opened>,
+    /// The keys and prefixes opened with Enter. The last one is on screen.
+    detail_stack: Vec<DetailView>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Opened {
+enum DetailView {
     Key(Bytes),
     Prefix(Bytes),
 }
 
-pub(super) async fn run(session: &Session, line: &Top) -> Result<(), Failure> {
-    let chosen =
-        View::ALL.iter().find(|(_, name)| line.view.as_deref() == Some(name)).map(|it| it.0);
-    let seconds =
-        line.window.map_or(if line.at.is_some() { 60 } else { 10 }, super::seconds).max(1);
-    let span =
-        Span { until: super::until(line.at), seconds, periods: 10, event_seconds: EVENT_SECONDS };
-    if !std::io::stdout().is_terminal()
-        || !std::io::stdin().is_terminal()
-        || super::wants_json(session)
-    {
-        return print_once(session, line, chosen, span).await;
+pub(super) async fn run(session: &Session, args: &Top) -> Result<(), Failure> {
+    let selected_view = View::ALL
+        .iter()
+        .find(|(_, name)| args.view.as_deref() == Some(name))
+        .map(|(view, _)| *view);
+    let default_seconds = if args.at.is_some() { 60 } else { 10 };
+    let span = Span {
+        until: super::span_end_ms(args.at),
+        seconds: args.window.map_or(default_seconds, super::saturating_seconds).max(1),
+        periods: 10,
+        event_seconds: EVENT_SECONDS,
+    };
+
+    let is_interactive = std::io::stdout().is_terminal() && std::io::stdin().is_terminal();
+    if !is_interactive || super::is_json_output(session) {
+        return print_once(session, args, selected_view, span).await;
     }
-    let (source, _copy) = super::open_quietly(session, &line.offline).await?;
-    let question = Question { view: chosen.unwrap_or(View::Prefixes), span, opened: Vec::new() };
-    // An error of the first attempt goes to the shell.
-    let first = fetch(&source, &question).await?;
-    let result = follow(&source, Screen::new(question, first, super::has_colors())).await;
+
+    let (source, _snapshot_copy) = super::open_source_quietly(session, &args.offline).await?;
+    let query = ScreenQuery {
+        view: selected_view.unwrap_or(View::Prefixes),
+        span,
+        detail_stack: Vec::new(),
+    };
+    // Fetch before taking over the terminal, so that a connection error is printed normally.
+    let initial_data = fetch_screen_data(&source, &query).await?;
+    let screen = Screen::new(query, initial_data, super::should_use_color());
+
+    let result = run_event_loop(&source, screen).await;
     ratatui::restore();
-    result.map_err(|why| Failure::error(format!("terminal error: {why}")))
+    result.map_err(|error| Failure::error(format!("terminal error: {error}")))
 }
 
 async fn print_once(
     session: &Session,
-    line: &Top,
-    chosen: Option<View>,
+    args: &Top,
+    selected_view: Option<View>,
     span: Span,
 ) -> Result<(), Failure> {
-    let (source, _copy) = super::open(session, &line.offline).await?;
+    let (source, _snapshot_copy) = super::open_source(session, &args.offline).await?;
     let state = source.state(span).await?;
+
     let mut reports = vec![("members", state.members_report(0))];
-    for (view, name) in
-        View::ALL.into_iter().filter(|(view, _)| chosen.is_none_or(|it| it == *view))
-    {
-        reports.push((name, view.report(&source, &state).await.limit(line.limit as usize)));
+    for (view, name) in View::ALL {
+        if selected_view.is_none_or(|selected_view| selected_view == view) {
+            reports.push((name, view.report(&source, &state).await.limit(args.limit as usize)));
+        }
     }
-    if chosen.is_some() {
-        super::print_report(session, &reports[1].1);
-    } else if super::wants_json(session) {
+
+    if selected_view.is_some() {
+        let (_, view_report) = &reports[1];
+        super::print_report(session, view_report);
+    } else if super::is_json_output(session) {
         print_line(&printable_json(
             &reports.iter().map(|(name, report)| (*name, report.json())).collect(),
         ));
     } else {
-        let section = |(name, report): &(&str, Report)| format!("== {name} ==\n{}", report.text());
-        print_line(&reports.iter().map(section).collect::<Vec<_>>().join("\n\n"));
+        let format_section =
+            |(name, report): &(&str, Report)| format!("== {name} ==\n{}", report.text());
+        print_line(&reports.iter().map(format_section).collect::<Vec<_>>().join("\n\n"));
     }
     Ok(())
 }
 
-async fn fetch(source: &Source, question: &Question) -> Result<Data, Error> {
-    let state = source.state(question.span).await?;
-    let list = match question.opened.last().cloned() {
-        None => Ok(question.view.report(source, &state).await),
-        Some(Opened::Key(key)) => {
-            History::fetch(source, key, 30, false).await.map(|it| it.report())
+async fn fetch_screen_data(source: &Source, query: &ScreenQuery) -> Result<ScreenData, Error> {
+    let state = source.state(query.span).await?;
+    let list = match query.detail_stack.last().cloned() {
+        None => Ok(query.view.report(source, &state).await),
+        Some(DetailView::Key(key)) => {
+            History::fetch(source, key, 30, false).await.map(|history| history.report())
         }
-        Some(Opened::Prefix(prefix)) => Storage::fetch(source, prefix).await.map(|it| it.report()),
+        Some(DetailView::Prefix(prefix)) => {
+            Storage::fetch(source, prefix).await.map(|storage| storage.report())
+        }
     };
-    let recent = source
-        .state(Span {
-            seconds: TREND_SECONDS,
-            periods: TREND_SECONDS / 2,
-            event_seconds: 0,
-            ..question.span
-        })
-        .await?;
-    let end = recent.members.iter().map(|it| it.activity.until).max().unwrap_or_default();
-    let rate_at = |time: i64| {
-        let periods = recent.members.iter().filter_map(|it| {
-            it.activity.periods.iter().find(|it| (it.start..it.end).contains(&time))
+
+    // The sparkline has one bar for every two seconds.
+    let trend_span =
+        Span { seconds: TREND_SECONDS, periods: TREND_SECONDS / 2, event_seconds: 0, ..query.span };
+    let trend_state = source.state(trend_span).await?;
+    let end_ms =
+        trend_state.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
+    let request_rate_at = |time_ms: i64| {
+        let periods = trend_state.members.iter().filter_map(|member| {
+            member
+                .activity
+                .periods
+                .iter()
+                .find(|period| (period.start..period.end).contains(&time_ms))
         });
-        periods.map(|it| all_requests(it).requests * 1000 / it.end.abs_diff(it.start)).sum()
+        periods
+            .map(|period| all_requests(period).requests * 1000 / period.end.abs_diff(period.start))
+            .sum()
     };
-    let trend =
-        (1..=TREND_SECONDS / 2).rev().map(|ago| rate_at(end - 2000 * i64::from(ago))).collect();
-    Ok(Data {
+    let trend = (1..=TREND_SECONDS / 2)
+        .rev()
+        .map(|bars_ago| request_rate_at(end_ms - 2000 * i64::from(bars_ago)))
+        .collect();
+
+    Ok(ScreenData {
         members: state.members_report(0),
-        list: list.unwrap_or_else(|why| Report::new(format!("Cannot read the data: {why}."))),
+        list: list.unwrap_or_else(|error| Report::new(format!("Cannot read the data: {error}."))),
         trend,
     })
 }
 
-async fn follow(source: &Source, mut screen: Screen) -> std::io::Result<()> {
+async fn run_event_loop(source: &Source, mut screen: Screen) -> std::io::Result<()> {
     let mut terminal = ratatui::try_init()?;
     let mut signals = StopSignals::listen()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);
     std::thread::spawn(move || {
-        while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {}
+        while let Ok(event) = event::read() {
+            if sender.blocking_send(event).is_err() {
+                break;
+            }
+        }
     });
-    let mut pause = REFRESH;
+
+    let mut fetch_delay = REFRESH_INTERVAL;
     loop {
-        let question = screen.question.clone();
-        let mut next = Box::pin(async {
-            tokio::time::sleep(pause).await;
-            fetch(source, &question).await
+        let query = screen.query.clone();
+        let mut pending_fetch = Box::pin(async {
+            tokio::time::sleep(fetch_delay).await;
+            fetch_screen_data(source, &query).await
         });
-        // Keys work while a member lets the call wait.
-        let is_answered = loop {
+
+        // Keep handling input while the fetch waits for a slow member.
+        let has_fetched = loop {
             terminal.draw(|frame| screen.draw(frame))?;
             tokio::select! {
-                data = &mut next, if !screen.is_paused || pause.is_zero() => {
+                data = &mut pending_fetch, if !screen.is_paused || fetch_delay.is_zero() => {
                     screen.update(data);
                     break true;
                 }
-                event = events.recv() => match event {
-                    Some(Event::Key(key)) if !screen.press(key) => return Ok(()),
-                    Some(_) if screen.question != question => break false,
-                    Some(_) => {}
-                    None => return Ok(()),
-                },
+                event = events.recv() => {
+                    let Some(event) = event else { return Ok(()) };
+                    if let Event::Key(key) = event {
+                        let should_continue = screen.handle_key(key);
+                        if !should_continue {
+                            return Ok(());
+                        }
+                    }
+                    if screen.query != query {
+                        break false;
+                    }
+                }
                 _ = signals.recv() => return Ok(()),
             }
         };
-        drop(next);
-        pause = if is_answered { REFRESH } else { Duration::ZERO };
+
+        drop(pending_fetch);
+        // A changed query is fetched immediately, even while the screen is paused.
+        fetch_delay = if has_fetched { REFRESH_INTERVAL } else { Duration::ZERO };
     }
 }

@@ -1,4 +1,4 @@
-//! Reads of a trial on both sides: comparisons, compactions, and the time of lists.
+//! Compares the cluster with its copy, mirrors compactions, and times list requests on both sides.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,17 +10,20 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::format_bytes;
 use tonic::{Code, Status};
 
-use super::outcome::{End, Equal, List, ListTime};
+use super::outcome::{ComparisonSummary, ListTiming, PrefixStats, SideBySide, TrialError};
 use crate::session::Session;
 
-/// The first of all keys. As the end of a range it means that there is none.
-pub(super) const ALL: Bytes = Bytes::from_static(b"\0");
-/// Number of lists that are timed, and of prefixes that are candidates.
-const LISTS: usize = 3;
+/// The smallest possible key. As a range end, it means that the range has no upper bound.
+pub(super) const NUL_KEY: Bytes = Bytes::from_static(b"\0");
+/// Number of prefixes whose list requests are timed.
+const TIMED_LIST_COUNT: usize = 3;
+/// Maximum number of prefixes tracked as candidates for timing.
 const PREFIXES_MAX: usize = 10_000;
-/// Keys of a page, as Kubernetes' clients ask for them; its size; pages of a timed list.
+/// Maximum number of keys per page, matching the default of Kubernetes clients.
 const PAGE_KEYS: u64 = 500;
+/// Target size of a page, which lowers the key limit when values are large.
 const PAGE_BYTES: u64 = 1 << 20;
+/// Maximum number of pages read for one timed list.
 const PAGES_MAX: usize = 100;
 /// Maximum number of keys in a timed list. For every page, etcd counts all remaining keys of the
 /// range while it holds a lock that writes need.
@@ -30,274 +33,324 @@ const HASH_BYTES_MAX: u64 = 64 << 20;
 /// Maximum pause between two reads.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Time after which a comparison is given up while the cluster does not answer.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a call to an unresponsive cluster is retried before the comparison is abandoned.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The cluster and its copy.
+/// Reads from the source cluster and from its copy in order to compare them.
 #[derive(Clone, Copy)]
-pub(super) struct Sides<'a> {
+pub(super) struct Comparator<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a Client,
     pub(super) copy: &'a Client,
 }
 
-/// Returns the header of a linearizable read of no key.
-pub(super) async fn revision(client: &Client) -> Result<pb::ResponseHeader, Status> {
-    let request = pb::RangeRequest { key: ALL, count_only: true, ..Default::default() };
+/// Returns an up-to-date response header, using a linearizable read that fetches no keys.
+pub(super) async fn read_header(client: &Client) -> Result<pb::ResponseHeader, Status> {
+    let request = pb::RangeRequest { key: NUL_KEY, count_only: true, ..Default::default() };
     Ok(client.kv().range(request).await?.into_inner().header.unwrap_or_default())
 }
 
 /// Fails if `HashKV` would noticeably pause the member's writes.
-pub(super) fn check_hash_cost(status: &pb::StatusResponse) -> Result<(), End> {
-    let bytes = status.db_size_in_use.unsigned_abs();
-    if bytes > HASH_BYTES_MAX {
-        return Err(End::Failed(format!(
+pub(super) fn check_hash_cost(status: &pb::StatusResponse) -> Result<(), TrialError> {
+    let used_bytes = status.db_size_in_use.unsigned_abs();
+    if used_bytes > HASH_BYTES_MAX {
+        return Err(TrialError::Failed(format!(
             "hashing a database of {} would pause etcd's writes: run the trial without --hash",
-            format_bytes(bytes)
+            format_bytes(used_bytes)
         )));
     }
     Ok(())
 }
 
-/// Waits as long as the read since `start` took, so that the cluster is idle half of the time.
+/// Sleeps for as long as the read took, so that the trial loads the cluster only half the time.
 async fn pause_after_read(start: Instant) {
     tokio::time::sleep(start.elapsed().min(PAUSE_MAX)).await;
 }
 
-impl Sides<'_> {
-    pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, End> {
-        Ok(self.session.retry(self.source, async || revision(self.source).await).await?)
+impl Comparator<'_> {
+    pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, TrialError> {
+        Ok(self.session.retry(self.source, async || read_header(self.source).await).await?)
     }
 
-    /// Calls the cluster until it answers. Returns `None` if it does not have the revision, or
-    /// stays away.
-    async fn ask<T>(
+    /// Calls the cluster with retries. Returns `None` if the requested revision is unavailable
+    /// or the cluster does not respond within `RETRY_TIMEOUT`.
+    async fn call_source<T>(
         &self,
         call: impl AsyncFn() -> Result<tonic::Response<T>, Status>,
-    ) -> Result<Option<T>, End> {
-        let ask = async || match call().await {
+    ) -> Result<Option<T>, TrialError> {
+        let try_call = async || match call().await {
             Err(status) if status.code() == Code::OutOfRange => Ok(None),
-            answer => answer.map(|it| Some(it.into_inner())),
+            result => result.map(|response| Some(response.into_inner())),
         };
-        Ok(tokio::time::timeout(PATIENCE, self.session.retry(self.source, ask))
-            .await
-            .unwrap_or(Ok(None))?)
+        let retrying_call = self.session.retry(self.source, try_call);
+        Ok(tokio::time::timeout(RETRY_TIMEOUT, retrying_call).await.unwrap_or(Ok(None))?)
     }
 
-    async fn read(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, End> {
-        self.ask(async || self.source.kv().range(request.clone()).await).await
+    async fn read_source_range(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<Option<pb::RangeResponse>, TrialError> {
+        self.call_source(async || self.source.kv().range(request.clone()).await).await
     }
 
     /// Returns whether the cluster can still read a past revision.
-    async fn has_revision(&self, revision: i64) -> Result<bool, End> {
+    async fn source_has_revision(&self, revision: i64) -> Result<bool, TrialError> {
         let request =
-            pb::RangeRequest { key: ALL, revision, count_only: true, ..Default::default() };
-        let read = async || match self.source.kv().range(request.clone()).await {
+            pb::RangeRequest { key: NUL_KEY, revision, count_only: true, ..Default::default() };
+        let try_read = async || match self.source.kv().range(request.clone()).await {
             Err(status) if status.code() == Code::OutOfRange => Ok(false),
             result => result.map(|_| true),
         };
-        Ok(self.session.retry(self.source, read).await?)
+        Ok(self.session.retry(self.source, try_read).await?)
     }
 
-    /// Compacts the copy if the cluster has compacted since `compacted`, and returns the revision.
-    pub(super) async fn follow_compaction(
+    /// Compacts the copy if the cluster has compacted beyond `compact_revision`, and returns the
+    /// new compaction revision in that case.
+    pub(super) async fn mirror_compaction(
         &self,
-        compacted: i64,
-        applied: i64,
-    ) -> Result<Option<i64>, End> {
-        let mut missing = compacted.max(1);
-        if self.has_revision(missing).await? || !self.has_revision(applied).await? {
+        compact_revision: i64,
+        applied_revision: i64,
+    ) -> Result<Option<i64>, TrialError> {
+        let mut unreadable_revision = compact_revision.max(1);
+        if self.source_has_revision(unreadable_revision).await?
+            || !self.source_has_revision(applied_revision).await?
+        {
             return Ok(None);
         }
 
         // Bisect with reads of one key. A watch would report the revision directly, but a member
         // that has not compacted yet would read its whole history for it.
-        let mut revision = applied;
-        while revision - missing > 1 {
-            let middle = missing.midpoint(revision);
-            if self.has_revision(middle).await? {
-                revision = middle;
+        let mut revision = applied_revision;
+        while revision - unreadable_revision > 1 {
+            let middle_revision = unreadable_revision.midpoint(revision);
+            if self.source_has_revision(middle_revision).await? {
+                revision = middle_revision;
             } else {
-                missing = middle;
+                unreadable_revision = middle_revision;
             }
         }
 
         match self.copy.kv().compact(pb::CompactionRequest { revision, physical: false }).await {
-            // The snapshot may already be compacted so far.
+            // `OutOfRange` is harmless: the snapshot may already include this compaction.
             Err(status) if status.code() != Code::OutOfRange => Err(status.into()),
             _ => Ok(Some(revision)),
         }
     }
 
-    /// Compares all keys at a revision. Returns `None` if the cluster compacts it meanwhile.
-    pub(super) async fn compare(&self, revision: i64, hashes: bool) -> Result<Option<Equal>, End> {
+    /// Compares all keys at `revision`. Returns `None` if a compaction or an outage interrupts.
+    pub(super) async fn compare(
+        &self,
+        revision: i64,
+        should_compare_hashes: bool,
+    ) -> Result<Option<ComparisonSummary>, TrialError> {
         let mut request =
-            pb::RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() };
+            pb::RangeRequest { key: NUL_KEY, range_end: NUL_KEY, revision, ..Default::default() };
         let mut chunks = self.copy.kv().range_stream(request.clone()).await?.into_inner();
-        let mut keys = 0;
-        let mut lists = Lists::default();
+        let mut key_count = 0;
+        let mut prefix_counter = PrefixCounter::default();
+
         loop {
             let chunk = chunks.message().await?.and_then(|chunk| chunk.range_response);
-            let is_last = chunk.is_none();
-            let ours = chunk.unwrap_or_default().kvs;
-            if ours.is_empty() && !is_last {
+            let is_last_chunk = chunk.is_none();
+            let mainstay_kvs = chunk.unwrap_or_default().kvs;
+            if mainstay_kvs.is_empty() && !is_last_chunk {
                 continue;
             }
-            // etcd counts all keys of a range, so the range ends where the chunk does.
-            request.range_end = ours.last().map_or(ALL, |kv| after(&kv.key));
-            request.limit = ours.len() as i64 + 1;
-            let begun = Instant::now();
-            let Some(theirs) = self.read(&request).await? else { return Ok(None) };
-            if let Some((key, how)) = first_difference(&theirs.kvs, &ours) {
-                return Err(End::Differs { key, revision, how });
+
+            // etcd counts every key in a range regardless of the limit, so end the range with the
+            // chunk. The limit allows one extra key, to detect a key that the copy lacks.
+            request.range_end = mainstay_kvs.last().map_or(NUL_KEY, |kv| successor_key(&kv.key));
+            request.limit = mainstay_kvs.len() as i64 + 1;
+            let start = Instant::now();
+            let Some(upstream_response) = self.read_source_range(&request).await? else {
+                return Ok(None);
+            };
+            if let Some((key, description)) =
+                first_difference(&upstream_response.kvs, &mainstay_kvs)
+            {
+                return Err(TrialError::KeyMismatch { key, revision, description });
             }
-            if is_last {
+            if is_last_chunk {
                 break;
             }
-            for kv in &ours {
-                lists.add(kv);
+
+            for kv in &mainstay_kvs {
+                prefix_counter.add(kv);
             }
-            (keys, request.key) = (keys + ours.len() as u64, request.range_end.clone());
-            pause_after_read(begun).await;
+            key_count += mainstay_kvs.len() as u64;
+            request.key = request.range_end.clone();
+            pause_after_read(start).await;
         }
-        if hashes && !self.compare_hashes(revision).await? {
+
+        if should_compare_hashes && !self.compare_hashes(revision).await? {
             return Ok(None);
         }
-        Ok(Some(Equal { revision, keys, has_equal_history: hashes, largest: lists.largest() }))
+        Ok(Some(ComparisonSummary {
+            revision,
+            key_count,
+            has_equal_history: should_compare_hashes,
+            largest_prefixes: prefix_counter.into_largest(),
+        }))
     }
 
-    /// Fails if the histories differ. Returns false if they cannot be compared, because of a
-    /// compaction.
-    async fn compare_hashes(&self, revision: i64) -> Result<bool, End> {
+    /// Fails if the histories differ. Returns `false` if a compaction or an outage prevents the
+    /// comparison.
+    async fn compare_hashes(&self, revision: i64) -> Result<bool, TrialError> {
         let request = pb::HashKvRequest { revision };
-        let ours = match self.copy.maintenance().hash_kv(request).await {
+        let mainstay = match self.copy.maintenance().hash_kv(request).await {
             // Nothing was written since the last compaction, so there is no history.
             Err(status) if status.code() == Code::OutOfRange => return Ok(true),
-            ours => ours?.into_inner(),
+            result => result?.into_inner(),
         };
-        if ours.compact_revision >= revision {
+        if mainstay.compact_revision >= revision {
             return Ok(true);
         }
 
-        let status = async || self.source.maintenance().status(pb::StatusRequest {}).await;
-        let Some(status) = self.ask(status).await? else { return Ok(false) };
+        let fetch_status = async || self.source.maintenance().status(pb::StatusRequest {}).await;
+        let Some(status) = self.call_source(fetch_status).await? else { return Ok(false) };
         check_hash_cost(&status)?;
-        let theirs = self.ask(async || self.source.maintenance().hash_kv(request).await).await?;
-        let Some(theirs) = theirs else { return Ok(false) };
-        if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
-            let theirs = theirs.hash;
-            let ours = ours.hash;
-            let why = format!(
+
+        let fetch_hash = async || self.source.maintenance().hash_kv(request).await;
+        let Some(upstream) = self.call_source(fetch_hash).await? else { return Ok(false) };
+        if upstream.compact_revision == mainstay.compact_revision && upstream.hash != mainstay.hash
+        {
+            let upstream_hash = upstream.hash;
+            let mainstay_hash = mainstay.hash;
+            let message = format!(
                 "the keys are equal at revision {revision}, but their histories are not: \
-                 HashKV returns {theirs} in etcd and {ours} in Mainstay"
+                 HashKV returns {upstream_hash} in etcd and {mainstay_hash} in Mainstay"
             );
-            return Err(End::Failed(why));
+            return Err(TrialError::Failed(message));
         }
-        Ok(theirs.hash == ours.hash)
+        Ok(upstream.hash == mainstay.hash)
     }
 
-    /// Times the largest lists on both sides. One that a compaction interrupts is left out.
-    pub(super) async fn time_lists(&self, equal: &Equal) -> Result<Vec<ListTime>, End> {
-        let mut times = Vec::new();
-        for (prefix, list) in &equal.largest {
+    /// Times listing the largest prefixes on both sides. Skips a list that fails on the cluster,
+    /// for example because of a compaction.
+    pub(super) async fn time_lists(
+        &self,
+        summary: &ComparisonSummary,
+    ) -> Result<Vec<ListTiming>, TrialError> {
+        let mut timings = Vec::new();
+        for (prefix, stats) in &summary.largest_prefixes {
             let request = pb::RangeRequest {
-                key: list.start.clone(),
-                range_end: list.end.clone(),
-                limit: (PAGE_BYTES / list.pair_bytes_max.max(1)).clamp(1, PAGE_KEYS) as i64,
+                key: stats.start.clone(),
+                range_end: stats.end.clone(),
+                limit: (PAGE_BYTES / stats.pair_bytes_max.max(1)).clamp(1, PAGE_KEYS) as i64,
                 serializable: true,
-                revision: equal.revision,
+                revision: summary.revision,
                 ..Default::default()
             };
-            if let Ok(theirs) = time_list(self.source, request.clone()).await {
-                times.push((prefix.clone(), [theirs, time_list(self.copy, request).await?]));
+            if let Ok(upstream) = time_list(self.source, request.clone()).await {
+                let mainstay = time_list(self.copy, request).await?;
+                timings.push(ListTiming {
+                    prefix: prefix.clone(),
+                    durations: SideBySide { upstream, mainstay },
+                });
             }
         }
-        Ok(times)
+        Ok(timings)
     }
 }
 
-/// Returns the time of a list in pages, without the round trips, which depend on the network.
+/// Returns the duration of a paginated list, minus the network round-trip time of each page.
 async fn time_list(client: &Client, mut request: pb::RangeRequest) -> Result<Duration, Status> {
-    let mut kv = client.kv();
-    let mut round_trip = Duration::MAX;
-    let mut total = Duration::ZERO;
+    let mut kv_client = client.kv();
+    let mut min_round_trip = Duration::MAX;
     for _ in 0..3 {
-        let begun = Instant::now();
-        kv.range(pb::RangeRequest { key: ALL, serializable: true, ..Default::default() }).await?;
-        round_trip = round_trip.min(begun.elapsed());
+        let start = Instant::now();
+        kv_client
+            .range(pb::RangeRequest { key: NUL_KEY, serializable: true, ..Default::default() })
+            .await?;
+        min_round_trip = min_round_trip.min(start.elapsed());
     }
+
+    let mut total_time = Duration::ZERO;
     for _ in 0..PAGES_MAX {
-        let begun = Instant::now();
-        let page = kv.range(request.clone()).await?.into_inner();
-        total += begun.elapsed().saturating_sub(round_trip);
-        pause_after_read(begun).await;
-        let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
-        request.key = after(&last.key);
+        let start = Instant::now();
+        let page = kv_client.range(request.clone()).await?.into_inner();
+        total_time += start.elapsed().saturating_sub(min_round_trip);
+        pause_after_read(start).await;
+
+        let Some(last_kv) = page.kvs.last().filter(|_| page.more) else { break };
+        request.key = successor_key(&last_kv.key);
     }
-    Ok(total)
+    Ok(total_time)
 }
 
-fn after(key: &[u8]) -> Bytes {
+fn successor_key(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
 /// Groups sorted keys by their first two directories, such as `/registry/pods/`.
 #[derive(Default)]
-struct Lists {
-    by_prefix: BTreeMap<Bytes, List>,
+struct PrefixCounter {
+    by_prefix: BTreeMap<Bytes, PrefixStats>,
     /// The key that directly follows the last one added.
     end: Bytes,
 }
 
-impl Lists {
+impl PrefixCounter {
     fn add(&mut self, kv: &KeyValue) {
-        let previous_end = std::mem::replace(&mut self.end, after(&kv.key));
+        let previous_end = std::mem::replace(&mut self.end, successor_key(&kv.key));
         let slashes = kv.key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
-        let prefix =
-            &kv.key[..slashes.take(2).last().map_or(kv.key.len().min(1), |(at, _)| at + 1)];
+        let prefix_len = slashes.take(2).last().map_or(kv.key.len().min(1), |(index, _)| index + 1);
+        let prefix = &kv.key[..prefix_len];
         if self.by_prefix.len() >= PREFIXES_MAX && !self.by_prefix.contains_key(prefix) {
             return;
         }
 
-        let list = self.by_prefix.entry(Bytes::copy_from_slice(prefix)).or_insert_with(|| List {
-            start: Bytes::copy_from_slice(&kv.key),
-            end: previous_end.clone(),
-            ..List::default()
-        });
-        let bytes = (kv.key.len() + kv.value.len()) as u64;
-        list.total_bytes += bytes;
+        let stats =
+            self.by_prefix.entry(Bytes::copy_from_slice(prefix)).or_insert_with(|| PrefixStats {
+                start: Bytes::copy_from_slice(&kv.key),
+                end: previous_end.clone(),
+                ..PrefixStats::default()
+            });
+        let pair_bytes = (kv.key.len() + kv.value.len()) as u64;
+        stats.total_bytes += pair_bytes;
         // The range must not span the keys of a longer prefix, which are not counted here.
-        if list.end == previous_end && list.keys < LIST_KEYS_MAX {
-            list.end = self.end.clone();
-            list.keys += 1;
-            list.pair_bytes_max = list.pair_bytes_max.max(bytes);
+        if stats.end == previous_end && stats.key_count < LIST_KEYS_MAX {
+            stats.end = self.end.clone();
+            stats.key_count += 1;
+            stats.pair_bytes_max = stats.pair_bytes_max.max(pair_bytes);
         }
     }
 
-    fn largest(self) -> Vec<(Bytes, List)> {
-        let mut lists: Vec<_> = self.by_prefix.into_iter().collect();
-        lists.sort_by_key(|(_, list)| std::cmp::Reverse(list.total_bytes));
-        lists.truncate(LISTS);
-        lists
+    fn into_largest(self) -> Vec<(Bytes, PrefixStats)> {
+        let mut prefixes: Vec<_> = self.by_prefix.into_iter().collect();
+        prefixes.sort_by_key(|(_, stats)| std::cmp::Reverse(stats.total_bytes));
+        prefixes.truncate(TIMED_LIST_COUNT);
+        prefixes
     }
 }
 
-/// Returns the first key that is not the same in two sorted lists, and how it differs.
-fn first_difference(theirs: &[KeyValue], ours: &[KeyValue]) -> Option<(Bytes, &'static str)> {
-    let at = theirs.iter().zip(ours).take_while(|(theirs, ours)| theirs == ours).count();
-    let (kv, how) = match (theirs.get(at), ours.get(at)) {
+/// Returns the first key that differs between two sorted lists, with a description.
+fn first_difference(
+    upstream_kvs: &[KeyValue],
+    mainstay_kvs: &[KeyValue],
+) -> Option<(Bytes, &'static str)> {
+    let equal_count = upstream_kvs
+        .iter()
+        .zip(mainstay_kvs)
+        .take_while(|(upstream, mainstay)| upstream == mainstay)
+        .count();
+    let (kv, description) = match (upstream_kvs.get(equal_count), mainstay_kvs.get(equal_count)) {
         (None, None) => return None,
-        (Some(a), Some(b)) if a.key == b.key && a.value != b.value => {
-            (a, "has a different value in Mainstay")
+        (Some(upstream), Some(mainstay))
+            if upstream.key == mainstay.key && upstream.value != mainstay.value =>
+        {
+            (upstream, "has a different value in Mainstay")
         }
-        (Some(a), Some(b)) if a.key == b.key => {
-            (a, "has a different revision, version or lease in Mainstay")
+        (Some(upstream), Some(mainstay)) if upstream.key == mainstay.key => {
+            (upstream, "has a different revision, version or lease in Mainstay")
         }
-        (Some(a), Some(b)) if a.key < b.key => (a, "is missing in Mainstay"),
-        (Some(a), None) => (a, "is missing in Mainstay"),
-        (_, Some(b)) => (b, "exists only in Mainstay"),
+        (Some(upstream), Some(mainstay)) if upstream.key < mainstay.key => {
+            (upstream, "is missing in Mainstay")
+        }
+        (Some(upstream), None) => (upstream, "is missing in Mainstay"),
+        (_, Some(mainstay)) => (mainstay, "exists only in Mainstay"),
     };
-    Some((kv.key.clone(), how))
+    Some((kv.key.clone(), description))
 }
 
 #[cfg(test)]
@@ -305,30 +358,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timed_lists_cover_a_bounded_range() {
-        let mut lists = Lists::default();
-        let nested = (0..2 * LIST_KEYS_MAX).map(|n| format!("/a/b/{n:05}"));
-        for key in ["/a/a".to_owned()].into_iter().chain(nested).chain(["/a/c".to_owned()]) {
-            lists.add(&KeyValue { key: key.into(), ..Default::default() });
+    fn prefix_counter_ends_range_at_key_limit_or_nested_prefix() {
+        let mut prefix_counter = PrefixCounter::default();
+        let nested_keys = (0..2 * LIST_KEYS_MAX).map(|index| format!("/a/b/{index:05}"));
+        for key in ["/a/a".to_owned()].into_iter().chain(nested_keys).chain(["/a/c".to_owned()]) {
+            prefix_counter.add(&KeyValue { key: key.into(), ..Default::default() });
         }
 
-        let ends: Vec<_> = lists.largest().into_iter().map(|(_, list)| list.end).collect();
-        assert_eq!(ends, ["/a/b/09999\0", "/a/a\0"]);
+        let range_ends: Vec<_> =
+            prefix_counter.into_largest().into_iter().map(|(_, stats)| stats.end).collect();
+        assert_eq!(range_ends, ["/a/b/09999\0", "/a/a\0"]);
     }
 
     #[test]
-    fn large_database_is_not_hashed() {
-        let status = |db_size_in_use| pb::StatusResponse { db_size_in_use, ..Default::default() };
-        assert!(check_hash_cost(&status(1 << 20)).is_ok());
-        assert!(check_hash_cost(&status(1 << 30)).is_err());
+    fn check_hash_cost_rejects_large_database() {
+        let status_with_size =
+            |db_size_in_use| pb::StatusResponse { db_size_in_use, ..Default::default() };
+        assert!(check_hash_cost(&status_with_size(1 << 20)).is_ok());
+        assert!(check_hash_cost(&status_with_size(1 << 30)).is_err());
     }
 
     #[test]
-    fn the_first_key_that_differs_is_named() {
+    fn first_difference_reports_missing_extra_and_changed_keys() {
         let kv = |key: &'static str| KeyValue { key: key.into(), ..Default::default() };
-        let theirs = [kv("a"), kv("c")];
-        assert_eq!(first_difference(&theirs, &theirs), None);
-        for (ours, key, words) in [
+        let upstream_kvs = [kv("a"), kv("c")];
+        assert_eq!(first_difference(&upstream_kvs, &upstream_kvs), None);
+
+        for (mainstay_kvs, expected_key, expected_phrase) in [
             (vec![kv("c")], "a", "missing"),
             (vec![kv("a")], "c", "missing"),
             (vec![kv("a"), kv("b"), kv("c")], "b", "only in"),
@@ -336,8 +392,10 @@ mod tests {
             (vec![kv("a"), KeyValue { value: "v".into(), ..kv("c") }], "c", "a different value"),
             (vec![KeyValue { lease: 1, ..kv("a") }], "a", "lease"),
         ] {
-            let found = first_difference(&theirs, &ours).expect("they differ");
-            assert!(found.0 == key && found.1.contains(words), "{found:?}");
+            let (key, description) =
+                first_difference(&upstream_kvs, &mainstay_kvs).expect("the lists differ");
+            assert_eq!(key, expected_key);
+            assert!(description.contains(expected_phrase), "{description}");
         }
     }
 }

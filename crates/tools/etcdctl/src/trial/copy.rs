@@ -1,7 +1,7 @@
-//! The private member of a trial, and its directory.
+//! Runs the private member that holds a trial's copy of the data, and manages its directory.
 //!
-//! The member listens only on sockets in a directory with the mode 0700. Its membership is new, so it
-//! knows no address of the cluster.
+//! The member listens only on Unix sockets in a directory with mode 0700. It is restored with a
+//! new membership, so it has no address of the source cluster and cannot contact it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,41 +24,43 @@ use mainstay_snapshot_file::{InitialMembers, Restore};
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use tempfile::TempDir;
 
-use super::outcome::End;
-use super::resources::{MemoryLimit, at_low_priority};
+use super::outcome::{SideBySide, TrialError};
+use super::resources::{MemoryLimit, run_at_low_priority};
 
 /// Name of the snapshot in the private directory.
-pub(super) const SNAPSHOT: &str = "snapshot.db";
-/// Space for the member's log: five old segments, the current one and the next.
-const LOG_BYTES: u64 = 7 * 64_000_000;
-const NAME: &str = "trial";
-/// The member's peer URL, which nothing dials.
+pub(super) const SNAPSHOT_FILE_NAME: &str = "snapshot.db";
+/// Disk space for the member's WAL: five old segments, the current one and the next.
+const WAL_BYTES: u64 = 7 * 64_000_000;
+const MEMBER_NAME: &str = "trial";
+/// A placeholder peer URL that is never dialed.
 const PEER_URL: &str = "http://127.0.0.1:1";
-/// Removes the directory `$0` and its member once standard input ends, however this program exits.
-const CLEANER: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$0""#;
+/// Waits for standard input to close, which happens however this process exits. Then kills the
+/// member and removes its directory, `$0`.
+const CLEANUP_SCRIPT: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$0""#;
 
 /// A running private member. Dropping it stops the member.
-pub(super) struct Copy {
+pub(super) struct TrialCopy {
     pub(super) client: Client,
     pub(super) url: String,
     pub(super) options: Options,
-    /// Time until upstream's etcd and Mainstay served the restored snapshot.
-    pub(super) start_times: [Option<Duration>; 2],
-    /// Whether authentication was on in the snapshot.
+    /// How long each binary took to start serving the restored snapshot.
+    pub(super) startup_times: SideBySide<Option<Duration>>,
+    /// Whether authentication was enabled in the snapshot.
     pub(super) had_auth: bool,
-    member: Member,
+    member: MemberProcess,
 }
 
-impl Copy {
-    /// Starts `program` from the snapshot in `root`, after timing the startup of `upstream`.
+impl TrialCopy {
+    /// Starts `binary` from the snapshot in `root`. First times the startup of `upstream_binary`
+    /// on the same snapshot, if one is given.
     pub(super) async fn start(
-        program: &Path,
-        upstream: Option<&Path>,
+        binary: &Path,
+        upstream_binary: Option<&Path>,
         root: &Path,
         has_tls: bool,
-        memory: MemoryLimit,
-    ) -> Result<Copy> {
-        let _waiting = progress::wait("starting the copy");
+        memory_limit: MemoryLimit,
+    ) -> Result<TrialCopy> {
+        let _spinner = progress::wait("starting the copy");
         let scheme = if has_tls { "unixs" } else { "unix" };
         let url = format!("{scheme}://{}", root.join("client").display());
         let options = Options {
@@ -66,25 +68,39 @@ impl Copy {
             send_bytes_max: i32::MAX as usize,
             ..Options::default()
         };
-        let mut start_times = [None; 2];
-        if let Some(upstream) = upstream {
-            restore(root).await?;
-            start_times[0] = Some(Member::start(upstream, &[], root, &url, &options).await?.1);
-            let data = root.join("data");
-            at_low_priority(|| fs::remove_dir_all(data).context("cannot remove etcd's copy"))
-                .await?;
+
+        let mut startup_times = SideBySide::default();
+        if let Some(upstream_binary) = upstream_binary {
+            restore_snapshot(root).await?;
+            let (member, startup_time) =
+                MemberProcess::start(upstream_binary, &[], root, &url, &options).await?;
+            drop(member);
+            startup_times.upstream = Some(startup_time);
+
+            let data_dir = root.join("data");
+            run_at_low_priority(|| {
+                fs::remove_dir_all(data_dir).context("cannot remove etcd's copy")
+            })
+            .await?;
         }
-        let had_auth = restore(root).await?;
-        let snapshot = root.join(SNAPSHOT);
-        at_low_priority(|| fs::remove_file(snapshot).context("cannot remove the snapshot")).await?;
+
+        let had_auth = restore_snapshot(root).await?;
+        let snapshot_path = root.join(SNAPSHOT_FILE_NAME);
+        run_at_low_priority(|| {
+            fs::remove_file(snapshot_path).context("cannot remove the snapshot")
+        })
+        .await?;
+
         let flags = [
-            &format!("--limits=memory-bytes={}", memory.member_bytes()),
+            &format!("--limits=memory-bytes={}", memory_limit.member_bytes()),
             "--disk-reserve-megabytes=0",
         ];
-        let (member, took) = Member::start(program, &flags, root, &url, &options).await?;
-        start_times[1] = Some(took);
+        let (member, startup_time) =
+            MemberProcess::start(binary, &flags, root, &url, &options).await?;
+        startup_times.mainstay = Some(startup_time);
+
         let client = Client::connect(&url, &options).await.context("the copy does not respond")?;
-        Ok(Copy { client, url, options, start_times, had_auth, member })
+        Ok(TrialCopy { client, url, options, startup_times, had_auth, member })
     }
 
     /// Fails if the member has exited.
@@ -92,48 +108,52 @@ impl Copy {
         self.member.check_running()
     }
 
-    /// Replaces the error of a call by the reason why the member has exited, if it has.
-    pub(super) fn explain(&self, end: End) -> End {
-        match end {
-            End::Failed(_) => self.member.check_running().err().map_or(end, End::from),
-            end => end,
+    /// If the member has exited, replaces the error of a failed call with the cause of the exit.
+    pub(super) fn explain_failure(&self, error: TrialError) -> TrialError {
+        match error {
+            TrialError::Failed(_) => {
+                self.member.check_running().err().map_or(error, TrialError::from)
+            }
+            error => error,
         }
     }
 }
 
 /// Returns the path of Mainstay's `etcd` binary.
-pub(super) fn own_program(line: &Trial) -> Result<PathBuf> {
-    let beside = || std::env::current_exe().map(|program| program.with_file_name("etcd"));
-    let program = line.program.clone().map_or_else(beside, Ok)?;
-    let version = Command::new(&program).arg("--version").env_clear().output();
-    let is_ours =
-        version.is_ok_and(|told| String::from_utf8_lossy(&told.stdout).contains("Mainstay"));
+pub(super) fn find_mainstay_binary(args: &Trial) -> Result<PathBuf> {
+    let find_sibling_binary =
+        || std::env::current_exe().map(|binary| binary.with_file_name("etcd"));
+    let binary = args.program.clone().map_or_else(find_sibling_binary, Ok)?;
+
+    let version_output = Command::new(&binary).arg("--version").env_clear().output();
+    let is_mainstay = version_output
+        .is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("Mainstay"));
     ensure!(
-        is_ours,
+        is_mainstay,
         "{} is not Mainstay's etcd binary: specify its path with --program",
-        program.display()
+        binary.display()
     );
-    Ok(program)
+    Ok(binary)
 }
 
 /// Returns the disk space that a copy needs. The snapshot and the restored database exist at the
 /// same time.
-pub(super) fn disk_bytes(db_bytes: i64) -> u64 {
-    2 * db_bytes.unsigned_abs() + LOG_BYTES
+pub(super) fn required_disk_bytes(db_bytes: i64) -> u64 {
+    2 * db_bytes.unsigned_abs() + WAL_BYTES
 }
 
-/// Restores the snapshot, for a member that asks for no login and lets no lease expire. Returns
-/// whether authentication was on.
-async fn restore(root: &Path) -> Result<bool> {
-    let snapshot = root.join(SNAPSHOT);
+/// Restores the snapshot with authentication disabled and all leases set to the maximum TTL, so
+/// that none expires. Returns whether authentication was enabled.
+async fn restore_snapshot(root: &Path) -> Result<bool> {
+    let snapshot_path = root.join(SNAPSHOT_FILE_NAME);
     let data_dir = root.join("data");
-    let work = move || {
-        let members = BTreeMap::from([(NAME.to_owned(), vec![PEER_URL.to_owned()])]);
-        let wanted = Restore {
-            snapshot: &snapshot,
+    let restore_and_patch = move || {
+        let members = BTreeMap::from([(MEMBER_NAME.to_owned(), vec![PEER_URL.to_owned()])]);
+        let restore_options = Restore {
+            snapshot: &snapshot_path,
             data_dir: &data_dir,
             wal_dir: None,
-            initial_members: &InitialMembers::new(&members, NAME, NAME)?,
+            initial_members: &InitialMembers::new(&members, MEMBER_NAME, MEMBER_NAME)?,
             skip_hash_check: false,
             bump_revision: 0,
             revision_min: 0,
@@ -142,10 +162,12 @@ async fn restore(root: &Path) -> Result<bool> {
             wal: Default::default(),
         };
         let disk: Arc<dyn mainstay_env::Disk> = Arc::new(OsDisk);
-        mainstay_snapshot_file::restore(&disk, &wanted, &mut |_| {})?;
-        let path = mainstay_types::DataDir::new(&data_dir).db;
-        let db = Backend::open(disk, &path, OpenOptions::default(), &mut |_, _, _| {})?;
+        mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?;
+
+        let db_path = mainstay_types::DataDir::new(&data_dir).db;
+        let db = Backend::open(disk, &db_path, OpenOptions::default(), &mut |_, _, _| {})?;
         let had_auth = db.rows_of(Bucket::Auth)?.contains(&("authEnabled".into(), vec![1].into()));
+
         let mut batch = Batch::new(db.applied());
         batch.put(Bucket::Auth, "authEnabled", vec![0]);
         for (key, value) in db.rows_of(Bucket::Lease)? {
@@ -153,101 +175,111 @@ async fn restore(root: &Path) -> Result<bool> {
             let lease = leasepb::Lease { id, ttl: LEASE_TTL_SECONDS_MAX, remaining_ttl: 0 };
             batch.put(Bucket::Lease, key, lease.encode_to_vec());
         }
+
         db.append(batch);
-        anyhow::Ok(db.commit().map(|_| had_auth)?)
+        db.commit()?;
+        anyhow::Ok(had_auth)
     };
-    at_low_priority(work).await.context("Mainstay cannot restore the snapshot")
+
+    run_at_low_priority(restore_and_patch).await.context("Mainstay cannot restore the snapshot")
 }
 
-/// The private directory, and the process that removes it if this program is killed.
-pub(super) struct Directory {
-    path: TempDir,
-    cleaner: Option<Child>,
+/// A private temporary directory. A helper process removes it even if this process is killed.
+pub(super) struct TrialDir {
+    temp_dir: TempDir,
+    cleanup_process: Option<Child>,
 }
 
-impl Directory {
-    pub(super) fn new(parent: &Path) -> Result<Directory> {
+impl TrialDir {
+    pub(super) fn new(parent: &Path) -> Result<TrialDir> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("etcd-trial-").permissions(fs::Permissions::from_mode(0o700));
-        let path =
+        let temp_dir =
             builder.tempdir_in(parent).with_context(|| format!("--dir {}", parent.display()))?;
-        std::os::unix::net::SocketAddr::from_pathname(path.path().join("client"))
+        std::os::unix::net::SocketAddr::from_pathname(temp_dir.path().join("client"))
             .context("the path of --dir is too long for a socket")?;
 
-        let mut cleaner = Command::new("/bin/sh");
-        cleaner.args(["-c", CLEANER]).arg(path.path()).process_group(0);
-        // Without a shell, only an ordinary exit removes the directory.
-        let cleaner =
-            cleaner.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        Ok(Directory { path, cleaner: cleaner.ok() })
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", CLEANUP_SCRIPT]).arg(temp_dir.path()).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        // If there is no shell, the directory is still removed on a normal exit.
+        let cleanup_process = command.spawn().ok();
+        Ok(TrialDir { temp_dir, cleanup_process })
     }
 
     pub(super) fn path(&self) -> &Path {
-        self.path.path()
+        self.temp_dir.path()
     }
 }
 
-impl Drop for Directory {
+impl Drop for TrialDir {
     fn drop(&mut self) {
-        // Waiting closes the cleaner's input.
-        let _ = self.cleaner.as_mut().map(Child::wait);
+        if let Some(process) = &mut self.cleanup_process {
+            // `wait` closes the script's standard input, which triggers the cleanup.
+            let _ = process.wait();
+        }
     }
 }
 
-/// A process of `etcd` on the directory, which is killed when this is dropped.
-struct Member {
+/// An `etcd` process that runs in the trial directory and is killed on drop.
+struct MemberProcess {
     process: RefCell<Child>,
     root: PathBuf,
 }
 
-impl Member {
-    /// Starts a member, and returns it with the time until it has served a linearizable read.
+impl MemberProcess {
+    /// Starts a member. Also returns how long it took to serve its first linearizable read.
     async fn start(
-        program: &Path,
+        binary: &Path,
         flags: &[&str],
         root: &Path,
         url: &str,
         options: &Options,
-    ) -> Result<(Member, Duration)> {
-        let mut command = Command::new(program);
-        command.args(["--name", NAME, "--data-dir"]).arg(root.join("data")).args(flags);
+    ) -> Result<(MemberProcess, Duration)> {
+        let mut command = Command::new(binary);
+        command.args(["--name", MEMBER_NAME, "--data-dir"]).arg(root.join("data")).args(flags);
         command.args(["--listen-client-urls", url, "--advertise-client-urls", PEER_URL]);
         command.arg(format!("--listen-peer-urls=unix://{}", root.join("peer").display()));
         command.args(options.skip_verify.then_some("--auto-tls"));
-        // One transaction repeats a whole revision, such as the deletion of a large range.
+        // A single transaction replays a whole revision, which may delete a large range.
         command.args(["--max-txn-ops=1000000000", "--max-request-bytes=268435456"]);
         command.args(["--quota-backend-bytes=-1", "--unsafe-no-fsync", "--log-level=error"]);
-        // In its own process group it outlives Ctrl-C, for the last comparison.
+        // A separate process group lets the member survive Ctrl-C for the final comparison.
         command.env_clear().process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
-        let begun = Instant::now();
+
+        let start = Instant::now();
         let root = root.to_owned();
-        let spawn = move || {
+        let spawn_member = move || {
             let process = command.stderr(fs::File::create(root.join("log"))?).spawn()?;
-            let member = Member { process: RefCell::new(process), root };
+            let member = MemberProcess { process: RefCell::new(process), root };
             fs::write(member.root.join("pid"), member.process.borrow().id().to_string())?;
             Ok(member)
         };
-        let member = at_low_priority(spawn).await.with_context(|| program.display().to_string())?;
-        let is_healthy =
+        let member = run_at_low_priority(spawn_member)
+            .await
+            .with_context(|| binary.display().to_string())?;
+
+        let request_health =
             || tokio::time::timeout(Duration::from_secs(1), http_get(url, options, "/health"));
-        while !is_healthy().await.is_ok_and(|answer| answer.is_ok()) {
+        while !request_health().await.is_ok_and(|response| response.is_ok()) {
             member.check_running()?;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Ok((member, begun.elapsed()))
+        Ok((member, start.elapsed()))
     }
 
     fn check_running(&self) -> Result<()> {
         let Some(status) = self.process.borrow_mut().try_wait()? else { return Ok(()) };
         let log = fs::read_to_string(self.root.join("log")).unwrap_or_default();
-        let last = log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next());
-        bail!("the private member has exited ({status}): {}", last.unwrap_or_default())
+        let error_line = log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next());
+        bail!("the private member has exited ({status}): {}", error_line.unwrap_or_default())
     }
 }
 
-impl Drop for Member {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
-        // These fail only if the process or the file is gone. The id may soon be another process's.
+        // Errors only mean that the process or file is already gone. Remove the PID file before
+        // reaping the process, so that the cleanup script cannot kill a reused PID.
         let _ = self.process.get_mut().kill();
         let _ = fs::remove_file(self.root.join("pid"));
         let _ = self.process.get_mut().wait();

@@ -22,13 +22,14 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::compare::revision;
-use super::outcome::End;
+use super::compare::read_header;
+use super::outcome::TrialError;
 use crate::session::Session;
 use crate::snapshot::Uncached;
 
-/// Interval between two probes of the member, and the time in which it must respond.
+/// How often the member is probed during the download.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the member may take to respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a probe after which the kernel kills this process.
 const SUSPENSION_MAX: Duration = Duration::from_secs(10);
@@ -38,22 +39,24 @@ const DEADLINE_BASE: Duration = Duration::from_secs(60);
 const GROWTH_BYTES_MIN: u64 = 64 << 20;
 /// etcd's default quota, assumed if the member does not report its own.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
-/// Maximum number of chunks that wait for the disk.
+/// Maximum number of chunks queued for writing to disk.
 const CHUNKS_MAX: usize = 16;
 
 /// Writes a snapshot of `endpoint` to `path`. The restore verifies its checksum.
-pub(super) async fn download(
+pub(super) async fn download_snapshot(
     session: &Session,
     endpoint: &str,
     quota_bytes: Option<u64>,
     path: &Path,
-) -> Result<(), End> {
+) -> Result<(), TrialError> {
     // Probes have their own connection, so that they do not wait for the snapshot's data.
-    let prober = session.connect(endpoint).await?;
+    let probe_client = session.connect(endpoint).await?;
     let client = session.connect(endpoint).await?;
-    // The probe's linearizable read also ensures that the snapshot is not older than the feed.
-    let db_bytes = probe(&prober).await?;
-    let growth_max = growth_max(db_bytes, quota_bytes);
+
+    // The probe's linearizable read also ensures that the snapshot includes every revision from
+    // before the change feed started.
+    let db_bytes = probe_db_size(&probe_client).await?;
+    let growth_bytes_max = allowed_growth_bytes(db_bytes, quota_bytes);
 
     let write_error = || format!("cannot write {}", path.display());
     let mut file = Uncached::create(path).with_context(write_error)?;
@@ -68,13 +71,19 @@ pub(super) async fn download(
 
     tokio::select! {
         biased;
-        Err(end) = guard(&prober, db_bytes, growth_max) => return Err(end),
-        result = receive(&client, db_bytes, sender) => result.map_err(End::from_source)?,
+        Err(error) = monitor_source(&probe_client, db_bytes, growth_bytes_max) => return Err(error),
+        result = receive_snapshot(&client, db_bytes, sender) => {
+            result.map_err(TrialError::from_source)?;
+        }
     }
     Ok(writer.await.with_context(write_error)?.with_context(write_error)?)
 }
 
-async fn receive(client: &Client, db_bytes: u64, file: mpsc::Sender<Bytes>) -> Result<(), Status> {
+async fn receive_snapshot(
+    client: &Client,
+    db_bytes: u64,
+    chunk_sender: mpsc::Sender<Bytes>,
+) -> Result<(), Status> {
     let mut request = tonic::Request::new(pb::SnapshotRequest {});
     request.set_timeout(DEADLINE_BASE + Duration::from_micros(db_bytes.min(1 << 40)));
     let mut stream = client.maintenance().snapshot(request).await?.into_inner();
@@ -82,8 +91,8 @@ async fn receive(client: &Client, db_bytes: u64, file: mpsc::Sender<Bytes>) -> R
     let progress = progress::bytes("receiving", db_bytes, ProgressDrawTarget::stderr());
     while let Some(response) = stream.message().await? {
         progress.inc(response.blob.len() as u64);
-        if file.send(response.blob).await.is_err() {
-            // The writer reports its error.
+        if chunk_sender.send(response.blob).await.is_err() {
+            // The writer task has failed, and the caller reports its error.
             break;
         }
     }
@@ -91,43 +100,52 @@ async fn receive(client: &Client, db_bytes: u64, file: mpsc::Sender<Bytes>) -> R
     Ok(())
 }
 
-/// Returns only if the download must be canceled.
-async fn guard(client: &Client, db_bytes: u64, growth_max: u64) -> Result<Infallible, End> {
+/// Probes the member that sends the snapshot. Returns only if the download must be canceled.
+async fn monitor_source(
+    client: &Client,
+    db_bytes: u64,
+    growth_bytes_max: u64,
+) -> Result<Infallible, TrialError> {
     // A suspended process cannot cancel the download, and over TLS etcd ignores the deadline of a
     // blocked stream. Only SIGKILL reaches such a process and closes its connections.
-    let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
-    let mut timer = Timer::new(ClockId::CLOCK_MONOTONIC, kill).context("cannot create a timer")?;
+    let kill_event =
+        SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
+    let mut timer =
+        Timer::new(ClockId::CLOCK_MONOTONIC, kill_event).context("cannot create a timer")?;
+
     loop {
         let expiration = Expiration::OneShot(SUSPENSION_MAX.into());
         timer.set(expiration, TimerSetTimeFlags::empty()).context("cannot set a timer")?;
         sleep(PROBE_INTERVAL).await;
 
-        let growth = probe(client).await?.saturating_sub(db_bytes);
-        if growth > growth_max {
-            // No restart, because each attempt could make the file larger.
-            return Err(End::Failed(format!(
+        let growth_bytes = probe_db_size(client).await?.saturating_sub(db_bytes);
+        if growth_bytes > growth_bytes_max {
+            // Fail instead of restarting, because each attempt could grow the file further.
+            return Err(TrialError::Failed(format!(
                 "the snapshot was canceled because etcd's database grew by {} during the \
                  download. Run the trial at a quieter time, or with a faster network or --dir",
-                format_bytes(growth)
+                format_bytes(growth_bytes)
             )));
         }
     }
 }
 
 /// Checks that the member serves reads, and returns the size of its database.
-async fn probe(client: &Client) -> Result<u64, End> {
-    let calls = async {
-        revision(client).await?;
+async fn probe_db_size(client: &Client) -> Result<u64, TrialError> {
+    let status_probe = async {
+        read_header(client).await?;
         client.maintenance().status(pb::StatusRequest {}).await
     };
-    let Ok(status) = timeout(PROBE_TIMEOUT, calls).await else {
-        return Err(End::Restart("the member responded too slowly during the snapshot".to_owned()));
+    let Ok(status) = timeout(PROBE_TIMEOUT, status_probe).await else {
+        return Err(TrialError::Restart(
+            "the member responded too slowly during the snapshot".to_owned(),
+        ));
     };
-    Ok(status.map_err(End::from_source)?.into_inner().db_size.unsigned_abs())
+    Ok(status.map_err(TrialError::from_source)?.into_inner().db_size.unsigned_abs())
 }
 
-/// Returns by how many bytes the database may grow during the download.
-fn growth_max(db_bytes: u64, quota_bytes: Option<u64>) -> u64 {
+/// Returns how much the database may grow during the download.
+fn allowed_growth_bytes(db_bytes: u64, quota_bytes: Option<u64>) -> u64 {
     let default_quota = if db_bytes < DEFAULT_QUOTA_BYTES { DEFAULT_QUOTA_BYTES } else { u64::MAX };
     let free_bytes = quota_bytes.unwrap_or(default_quota).saturating_sub(db_bytes);
     (db_bytes / 10).max(GROWTH_BYTES_MIN).min(free_bytes / 4)

@@ -1,6 +1,6 @@
 //! Receives the cluster's changes without ever making etcd read a long history.
 //!
-//! For a watcher that lags, upstream etcd decodes the whole backlog every 100 ms, while it holds the
+//! For a lagging watcher, upstream etcd decodes the whole backlog every 100 ms while holding the
 //! lock that writes need. Three rules keep that backlog short:
 //!
 //! - Watching starts at the current revision, before the snapshot is taken. Changes wait in a
@@ -25,8 +25,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status, Streaming};
 
-use super::compare::ALL;
-use super::outcome::End;
+use super::compare::NUL_KEY;
+use super::outcome::TrialError;
 use super::resources::MemoryLimit;
 use crate::watch::{cancel_reason, stale_token};
 
@@ -34,156 +34,169 @@ use crate::watch::{cancel_reason, stale_token};
 const WATCH_DEADLINE: Duration = Duration::from_secs(3);
 /// Interval at which the watch is replaced.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of past revisions to request. etcd buffers as many for any watch stream.
+/// Maximum number of past revisions to request. This matches etcd's buffer for a watch stream.
 const REPLAY_REVISIONS_MAX: i64 = 128;
 /// Maximum number of requests for the same past revisions.
 const REPLAYS_MAX: u32 = 3;
 /// Backlog at which a watch is canceled ahead of its deadline.
 const BACKLOG_BYTES_MAX: u64 = 16 << 20;
-/// Approximate memory of an event or a queue entry, in addition to its encoded size.
+/// Approximate memory overhead of an event or a queue entry, beyond its encoded size.
 const OVERHEAD_BYTES: usize = 256;
 
-/// An encoded response, and its share of the queue's capacity.
-type Queued = (Bytes, OwnedSemaphorePermit);
+/// An encoded watch response, which occupies queue capacity until it is dropped.
+struct QueuedResponse {
+    payload: Bytes,
+    _permit: OwnedSemaphorePermit,
+}
 
-/// The task that fills the queue. Dropping it cancels the watch.
-pub(super) struct Feed(JoinSet<End>);
+/// A handle to the task that queues the cluster's changes. Dropping it cancels the watch.
+pub(super) struct ChangeFeed(JoinSet<TrialError>);
 
-/// The receiving end of the queue.
-pub(super) struct Changes(mpsc::UnboundedReceiver<Queued>);
+/// The receiving end of the queue that a [`ChangeFeed`] fills.
+pub(super) struct ChangeReceiver(mpsc::UnboundedReceiver<QueuedResponse>);
 
-impl Feed {
-    /// Starts to queue every change after the current revision.
-    pub(super) async fn start(client: Client, memory: MemoryLimit) -> Result<(Feed, Changes), End> {
-        let watch = Watch::open(&client, 0, memory.message_bytes()).await;
-        let watch = watch.map_err(End::from_source)?;
+impl ChangeFeed {
+    /// Starts queueing every change after the current revision.
+    pub(super) async fn start(
+        client: Client,
+        memory_limit: MemoryLimit,
+    ) -> Result<(ChangeFeed, ChangeReceiver), TrialError> {
+        let watch = KeyspaceWatch::open(&client, 0, memory_limit.message_bytes())
+            .await
+            .map_err(TrialError::from_source)?;
         let (queue, changes) = mpsc::unbounded_channel();
-        let receiver = Receiver {
+        let feed_task = FeedTask {
             client,
-            memory,
+            memory_limit,
             queue,
-            capacity: Arc::new(Semaphore::new(memory.queue_bytes())),
-            revision: watch.created_at,
-            revision_bytes: 0,
-            replays: 0,
+            capacity: Arc::new(Semaphore::new(memory_limit.queue_bytes())),
+            revision: watch.creation_revision,
+            mean_revision_bytes: 0,
+            replay_count: 0,
         };
 
-        let mut task = JoinSet::new();
-        task.spawn(receiver.run(watch));
-        Ok((Feed(task), Changes(changes)))
+        let mut tasks = JoinSet::new();
+        tasks.spawn(feed_task.run(watch));
+        Ok((ChangeFeed(tasks), ChangeReceiver(changes)))
     }
 
     /// Waits until the feed stops, and returns the reason.
-    pub(super) async fn stopped(&mut self) -> End {
-        let end = self.0.join_next().await.and_then(Result::ok);
-        end.unwrap_or_else(|| End::Failed("the watch stopped unexpectedly".to_owned()))
+    pub(super) async fn stopped(&mut self) -> TrialError {
+        let error = self.0.join_next().await.and_then(Result::ok);
+        error.unwrap_or_else(|| TrialError::Failed("the watch stopped unexpectedly".to_owned()))
     }
 }
 
-impl Changes {
+impl ChangeReceiver {
     /// Returns the events of the next revisions. Waits forever if the feed has stopped.
     pub(super) async fn next(&mut self) -> Vec<Event> {
-        let Some((encoded, _permit)) = self.0.recv().await else {
+        let Some(response) = self.0.recv().await else {
             return std::future::pending().await;
         };
-        pb::WatchResponse::decode(encoded).expect("the feed encoded this response").events
+        pb::WatchResponse::decode(response.payload).expect("the feed encoded this response").events
     }
 }
 
 /// A watch on all keys, which is canceled when it is dropped.
-pub(super) struct Watch {
+pub(super) struct KeyspaceWatch {
     pub(super) responses: Streaming<pb::WatchResponse>,
     /// The member's revision when it created the watch.
-    created_at: i64,
+    creation_revision: i64,
     /// Keeps the request stream open. HTTP/2 resets a stream only once both halves are dropped.
     _requests: mpsc::Sender<pb::WatchRequest>,
 }
 
-impl Watch {
+impl KeyspaceWatch {
     /// Watches from `start_revision`, or from the next revision if that is 0.
     pub(super) async fn open(
         client: &Client,
         start_revision: i64,
         message_bytes_max: usize,
-    ) -> Result<Watch, Status> {
-        // No fragments: etcd needs minutes of CPU time to split the deletion of 150,000 keys.
-        let create = pb::WatchCreateRequest {
-            key: ALL,
-            range_end: ALL,
+    ) -> Result<KeyspaceWatch, Status> {
+        // Do not request fragments: etcd needs minutes of CPU time to split the deletion of
+        // 150,000 keys.
+        let create_request = pb::WatchCreateRequest {
+            key: NUL_KEY,
+            range_end: NUL_KEY,
             start_revision,
             ..Default::default()
         };
-        let create = pb::WatchRequest {
-            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+        let watch_request = pb::WatchRequest {
+            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create_request)),
         };
+
         let (sender, requests) = mpsc::channel(1);
-        let mut request =
-            tonic::Request::new(tokio_stream::once(create).chain(ReceiverStream::new(requests)));
+        let mut request = tonic::Request::new(
+            tokio_stream::once(watch_request).chain(ReceiverStream::new(requests)),
+        );
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         request.set_timeout(WATCH_DEADLINE);
 
         let mut service = client.watch().max_decoding_message_size(message_bytes_max);
         let mut responses = service.watch(request).await?.into_inner();
-        let created = responses.message().await?.ok_or_else(stream_closed)?;
-        if created.canceled {
-            let status = stale_token(client, &created).await;
-            return Err(status.unwrap_or_else(|| Status::aborted(cancel_reason(&created))));
+        let create_response = responses.message().await?.ok_or_else(stream_closed_error)?;
+        if create_response.canceled {
+            let status = stale_token(client, &create_response).await;
+            return Err(status.unwrap_or_else(|| Status::aborted(cancel_reason(&create_response))));
         }
-        let created_at = created.header.unwrap_or_default().revision;
-        Ok(Watch { responses, created_at, _requests: sender })
+
+        let creation_revision = create_response.header.unwrap_or_default().revision;
+        Ok(KeyspaceWatch { responses, creation_revision, _requests: sender })
     }
 }
 
-fn stream_closed() -> Status {
+fn stream_closed_error() -> Status {
     Status::unavailable("the member closed the stream")
 }
 
-/// Why a watch is no longer read.
-enum Interruption {
+/// The reason why reading from a watch stopped.
+enum WatchError {
     /// The call failed. Another watch may be able to continue.
-    Call(Status),
-    Final(End),
+    Rpc(Status),
+    /// The feed cannot continue.
+    Fatal(TrialError),
 }
 
-impl From<Status> for Interruption {
-    fn from(status: Status) -> Interruption {
+impl From<Status> for WatchError {
+    fn from(status: Status) -> WatchError {
         match status.code() {
             // tonic's code for a message above the size limit.
-            Code::OutOfRange => restart("a watch response was too large for --memory"),
-            _ => Interruption::Call(status),
+            Code::OutOfRange => restart_error("a watch response was too large for --memory"),
+            _ => WatchError::Rpc(status),
         }
     }
 }
 
-fn restart(reason: impl Into<String>) -> Interruption {
-    Interruption::Final(End::Restart(reason.into()))
+fn restart_error(reason: impl Into<String>) -> WatchError {
+    WatchError::Fatal(TrialError::Restart(reason.into()))
 }
 
-fn lagging(revisions: i64) -> Interruption {
-    restart(format!("the trial fell {revisions} revisions behind the cluster"))
+fn lag_error(revisions: i64) -> WatchError {
+    restart_error(format!("the trial fell {revisions} revisions behind the cluster"))
 }
 
-struct Receiver {
+/// The background task that keeps a watch open and queues its events.
+struct FeedTask {
     client: Client,
-    memory: MemoryLimit,
-    queue: mpsc::UnboundedSender<Queued>,
+    memory_limit: MemoryLimit,
+    queue: mpsc::UnboundedSender<QueuedResponse>,
     /// Free bytes in the queue.
     capacity: Arc<Semaphore>,
     /// The last revision received.
     revision: i64,
     /// Moving average of the size of a revision.
-    revision_bytes: u64,
+    mean_revision_bytes: u64,
     /// Number of times that the revisions after `revision` were requested again.
-    replays: u32,
+    replay_count: u32,
 }
 
-impl Receiver {
-    async fn run(mut self, watch: Watch) -> End {
-        let mut result = self.receive(watch).await;
+impl FeedTask {
+    async fn run(mut self, watch: KeyspaceWatch) -> TrialError {
+        let mut result = self.receive_events(watch).await;
         loop {
             let status = match result {
-                Err(Interruption::Final(end)) => return end,
-                Err(Interruption::Call(status)) => status,
+                Err(WatchError::Fatal(error)) => return error,
+                Err(WatchError::Rpc(status)) => status,
             };
             let has_expired = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
             if !self.client.can_resume(&status).await && !has_expired {
@@ -195,17 +208,17 @@ impl Receiver {
         }
     }
 
-    async fn open(&self, start_revision: i64) -> Result<Watch, Status> {
-        Watch::open(&self.client, start_revision, self.memory.message_bytes()).await
+    async fn open(&self, start_revision: i64) -> Result<KeyspaceWatch, Status> {
+        KeyspaceWatch::open(&self.client, start_revision, self.memory_limit.message_bytes()).await
     }
 
     /// Continues after a failed watch, provided that only a few revisions were missed.
-    async fn resume(&mut self) -> Result<Infallible, Interruption> {
+    async fn resume(&mut self) -> Result<Infallible, WatchError> {
         let start = Instant::now();
         let mut watch = self.open(0).await?;
-        let lag = watch.created_at.saturating_sub(self.revision);
-        if lag > REPLAY_REVISIONS_MAX || self.replays >= REPLAYS_MAX {
-            return Err(lagging(lag));
+        let lag = watch.creation_revision.saturating_sub(self.revision);
+        if lag > REPLAY_REVISIONS_MAX || self.replay_count >= REPLAYS_MAX {
+            return Err(lag_error(lag));
         }
         if start.elapsed() > WATCH_DEADLINE {
             return Err(Status::deadline_exceeded("the measured lag is out of date").into());
@@ -215,69 +228,75 @@ impl Receiver {
             // etcd may have lost the deletions at its compaction revision (etcd#18089). Starting
             // one revision early makes it reject the watch in that case.
             watch = self.open(self.revision).await?;
-            self.replays += 1;
+            self.replay_count += 1;
         }
-        self.receive(watch).await
+        self.receive_events(watch).await
     }
 
-    /// Reads `watch` and its replacements.
-    async fn receive(&mut self, mut watch: Watch) -> Result<Infallible, Interruption> {
-        let mut replacement: Option<Watch> = None;
+    /// Queues the events of `watch`, replacing the watch regularly before its deadline.
+    async fn receive_events(&mut self, mut watch: KeyspaceWatch) -> Result<Infallible, WatchError> {
+        let mut replacement: Option<KeyspaceWatch> = None;
         loop {
-            let renew_at = Instant::now() + RENEW_INTERVAL;
-            while Instant::now() < renew_at {
-                if let Some(next) = replacement.take_if(|next| next.created_at <= self.revision) {
-                    watch = next;
+            let renewal_time = Instant::now() + RENEW_INTERVAL;
+            while Instant::now() < renewal_time {
+                // Switch only after receiving every revision that precedes the replacement.
+                if let Some(next_watch) =
+                    replacement.take_if(|next_watch| next_watch.creation_revision <= self.revision)
+                {
+                    watch = next_watch;
                 }
-                if let Ok(response) = timeout_at(renew_at, watch.responses.message()).await {
-                    self.enqueue(response?.ok_or_else(stream_closed)?)?;
+                if let Ok(response) = timeout_at(renewal_time, watch.responses.message()).await {
+                    self.enqueue(response?.ok_or_else(stream_closed_error)?)?;
                 }
             }
 
             // Nothing is read until the lag is known, because a blocked watcher costs etcd little.
-            let next = self.open(0).await?;
-            let lag = next.created_at.saturating_sub(self.revision);
-            let backlog_bytes = lag.unsigned_abs().saturating_mul(self.revision_bytes);
+            let next_watch = self.open(0).await?;
+            let lag = next_watch.creation_revision.saturating_sub(self.revision);
+            let backlog_bytes = lag.unsigned_abs().saturating_mul(self.mean_revision_bytes);
             if lag > REPLAY_REVISIONS_MAX && backlog_bytes > BACKLOG_BYTES_MAX {
-                return Err(lagging(lag));
+                return Err(lag_error(lag));
             }
-            replacement = Some(next);
+            replacement = Some(next_watch);
         }
     }
 
-    fn enqueue(&mut self, mut response: pb::WatchResponse) -> Result<(), Interruption> {
+    fn enqueue(&mut self, mut response: pb::WatchResponse) -> Result<(), WatchError> {
         if response.compact_revision > 0 {
-            return Err(restart("the copy has fallen behind a compaction"));
+            return Err(restart_error("the copy has fallen behind a compaction"));
         }
         if response.canceled {
             return Err(Status::aborted(cancel_reason(&response)).into());
         }
 
-        // A watch overlaps with its replacement.
-        response.events.retain(|event| revision_of(event) > self.revision);
+        // Drop duplicates, which occur because a watch overlaps with its replacement.
+        response.events.retain(|event| event_revision(event) > self.revision);
         if response.events.is_empty() {
             return Ok(());
         }
-        for events in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-            let bytes: usize =
-                events.iter().map(|event| event.encoded_len() + OVERHEAD_BYTES).sum();
-            self.revision_bytes = (15 * self.revision_bytes + bytes as u64) / 16;
-            self.revision = revision_of(&events[0]);
-        }
-        self.replays = 0;
 
-        // Decoded events would keep receive buffers of unknown size alive.
-        let encoded = response.encode_to_vec();
-        let bytes = u32::try_from(encoded.len() + OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        let Ok(permit) = Arc::clone(&self.capacity).try_acquire_many_owned(bytes) else {
-            return Err(restart("the changes waiting for the copy exceeded a quarter of --memory"));
+        for events in response.events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
+            let revision_bytes: usize =
+                events.iter().map(|event| event.encoded_len() + OVERHEAD_BYTES).sum();
+            self.mean_revision_bytes = (15 * self.mean_revision_bytes + revision_bytes as u64) / 16;
+            self.revision = event_revision(&events[0]);
+        }
+        self.replay_count = 0;
+
+        // Queue a re-encoded copy: decoded events would pin receive buffers of unknown size.
+        let payload = response.encode_to_vec();
+        let entry_bytes = u32::try_from(payload.len() + OVERHEAD_BYTES).unwrap_or(u32::MAX);
+        let Ok(permit) = Arc::clone(&self.capacity).try_acquire_many_owned(entry_bytes) else {
+            return Err(restart_error(
+                "the changes waiting for the copy exceeded a quarter of --memory",
+            ));
         };
-        // This fails only when the copy is no longer followed.
-        let _ = self.queue.send((encoded.into(), permit));
+        // Sending fails only if replication to the copy has already stopped.
+        let _ = self.queue.send(QueuedResponse { payload: payload.into(), _permit: permit });
         Ok(())
     }
 }
 
-pub(super) fn revision_of(event: &Event) -> i64 {
+pub(super) fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }

@@ -11,66 +11,83 @@ use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use pb::request_op::Request;
 use tonic::Status;
 
-use super::compare::revision;
-use super::feed::{Changes, Watch, revision_of};
-use super::outcome::{End, Outcome};
+use super::compare::read_header;
+use super::feed::{ChangeReceiver, KeyspaceWatch, event_revision};
+use super::outcome::{TrialError, TrialOutcome};
 
 /// Time without events after which the copy's revision is checked.
-const IDLE: Duration = Duration::from_millis(500);
-/// Number of leases below which those without keys are not looked for.
-const LEASES_MIN: usize = 1_000;
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Unused leases are not cleaned up until the copy has more leases than this.
+const LEASE_CLEANUP_THRESHOLD_MIN: usize = 1_000;
 
-/// Follows from the revision behind `applied` until `is_done`.
-pub(super) async fn follow(
+/// Applies every change after `applied_revision` to the copy, until `is_done` is set.
+pub(super) async fn replicate_changes(
     copy: &Client,
-    mut changes: Changes,
-    applied: &Cell<i64>,
+    mut changes: ChangeReceiver,
+    applied_revision: &Cell<i64>,
     is_done: &Cell<bool>,
-    outcome: &RefCell<Outcome>,
-) -> Result<(), End> {
-    let leases = copy.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
-    let leases: BTreeSet<i64> = leases.leases.iter().map(|lease| lease.id).collect();
-    let mut follower = Follower { copy, applied, outcome, leases_max: LEASES_MIN, leases };
+    outcome: &RefCell<TrialOutcome>,
+) -> Result<(), TrialError> {
+    let response = copy.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
+    let leases: BTreeSet<i64> = response.leases.iter().map(|lease| lease.id).collect();
+    let mut replicator = Replicator {
+        copy,
+        applied_revision,
+        outcome,
+        lease_cleanup_threshold: LEASE_CLEANUP_THRESHOLD_MIN,
+        leases,
+    };
+
     while !is_done.get() {
-        let Ok(events) = tokio::time::timeout(IDLE, changes.next()).await else {
-            follower.check_revision(revision(copy).await?.revision, applied.get()).await?;
+        let Ok(events) = tokio::time::timeout(IDLE_TIMEOUT, changes.next()).await else {
+            let copy_revision = read_header(copy).await?.revision;
+            replicator.check_revision(copy_revision, applied_revision.get()).await?;
             continue;
         };
-        for events in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-            follower.apply(events).await?;
+        for events in events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
+            replicator.apply_revision(events).await?;
         }
     }
-    follower.check_revision(revision(copy).await?.revision, applied.get()).await
+
+    let copy_revision = read_header(copy).await?.revision;
+    replicator.check_revision(copy_revision, applied_revision.get()).await
 }
 
-struct Follower<'a> {
+struct Replicator<'a> {
     copy: &'a Client,
-    applied: &'a Cell<i64>,
-    outcome: &'a RefCell<Outcome>,
+    applied_revision: &'a Cell<i64>,
+    outcome: &'a RefCell<TrialOutcome>,
     /// The leases of the copy. They never expire: the watch reports the deletion of their keys.
     leases: BTreeSet<i64>,
-    /// Number of leases at which those without keys are revoked.
-    leases_max: usize,
+    /// When the copy has more leases than this, the leases without keys are revoked.
+    lease_cleanup_threshold: usize,
 }
 
-impl Follower<'_> {
-    /// Applies the events of one revision, unless the copy has it.
-    async fn apply(&mut self, events: &[Event]) -> Result<(), End> {
+impl Replicator<'_> {
+    /// Applies the events of one revision, unless the copy already has that revision.
+    async fn apply_revision(&mut self, events: &[Event]) -> Result<(), TrialError> {
         let copy = self.copy;
-        let wanted = revision_of(&events[0]);
-        if wanted <= self.applied.get() {
+        let expected_revision = event_revision(&events[0]);
+        if expected_revision <= self.applied_revision.get() {
             return Ok(());
         }
-        if wanted > self.applied.get() + 1 {
-            return Err(End::Restart(format!("etcd's watch skipped revision {}", wanted - 1)));
-        }
-        // A deletion without an end lets one transaction change a key twice.
-        let keys = events.iter().map(|event| event.kv.as_ref().map(|kv| &kv.key));
-        if keys.collect::<BTreeSet<_>>().len() < events.len() {
-            return Err(End::Restart(format!("revision {wanted} changes a key twice")));
+        if expected_revision > self.applied_revision.get() + 1 {
+            return Err(TrialError::Restart(format!(
+                "etcd's watch skipped revision {}",
+                expected_revision - 1
+            )));
         }
 
-        let mut success = Vec::with_capacity(events.len());
+        // An open-ended range deletion lets a transaction change a key twice, which cannot be
+        // replayed with single-key operations.
+        let keys = events.iter().map(|event| event.kv.as_ref().map(|kv| &kv.key));
+        if keys.collect::<BTreeSet<_>>().len() < events.len() {
+            return Err(TrialError::Restart(format!(
+                "revision {expected_revision} changes a key twice"
+            )));
+        }
+
+        let mut operations = Vec::with_capacity(events.len());
         for event in events {
             let kv = event.kv.clone().unwrap_or_default();
             if kv.lease != 0 && self.leases.insert(kv.lease) {
@@ -78,6 +95,7 @@ impl Follower<'_> {
                     .lease_grant(pb::LeaseGrantRequest { id: kv.lease, ttl: LEASE_TTL_SECONDS_MAX })
                     .await?;
             }
+
             let request = match event.r#type() {
                 EventType::Put => Request::RequestPut(pb::PutRequest {
                     key: kv.key,
@@ -90,41 +108,60 @@ impl Follower<'_> {
                     ..Default::default()
                 }),
             };
-            success.push(pb::RequestOp { request: Some(request) });
+            operations.push(pb::RequestOp { request: Some(request) });
         }
-        let response =
-            copy.kv().txn(pb::TxnRequest { success, ..Default::default() }).await?.into_inner();
-        let reached = response.header.unwrap_or_default().revision;
-        if reached < wanted {
+
+        let response = copy
+            .kv()
+            .txn(pb::TxnRequest { success: operations, ..Default::default() })
+            .await?
+            .into_inner();
+        let actual_revision = response.header.unwrap_or_default().revision;
+        if actual_revision < expected_revision {
+            // The transaction changed nothing, so it only deleted keys that the copy lacks.
             let key = events[0].kv.clone().unwrap_or_default().key;
-            return Err(End::Differs { key, revision: reached, how: "is missing in Mainstay" });
+            return Err(TrialError::KeyMismatch {
+                key,
+                revision: actual_revision,
+                description: "is missing in Mainstay",
+            });
         }
-        self.check_revision(reached, wanted).await?;
-        self.applied.set(wanted);
+        self.check_revision(actual_revision, expected_revision).await?;
+
+        self.applied_revision.set(expected_revision);
         self.outcome.borrow_mut().revisions += 1;
-        if self.leases.len() > self.leases_max {
+        if self.leases.len() > self.lease_cleanup_threshold {
             self.revoke_unused_leases(copy).await?;
         }
         Ok(())
     }
 
-    /// Fails with the key that has changed if the copy has made a revision of its own.
-    async fn check_revision(&self, reached: i64, wanted: i64) -> Result<(), End> {
-        if reached == wanted {
+    /// Fails if the copy has created a revision of its own, and reports the changed key.
+    async fn check_revision(
+        &self,
+        actual_revision: i64,
+        expected_revision: i64,
+    ) -> Result<(), TrialError> {
+        if actual_revision == expected_revision {
             return Ok(());
         }
-        let revision = self.applied.get() + 1;
-        let mut watch = Watch::open(self.copy, revision, usize::MAX).await?;
-        while let Some(response) = watch.responses.message().await?.filter(|it| !it.canceled) {
+
+        let revision = self.applied_revision.get() + 1;
+        let mut watch = KeyspaceWatch::open(self.copy, revision, usize::MAX).await?;
+        while let Some(response) =
+            watch.responses.message().await?.filter(|response| !response.canceled)
+        {
             if let Some(kv) = response.events.into_iter().find_map(|event| event.kv) {
-                return Err(End::Differs {
+                return Err(TrialError::KeyMismatch {
                     key: kv.key,
                     revision,
-                    how: "has changed only in Mainstay",
+                    description: "has changed only in Mainstay",
                 });
             }
         }
-        Err(End::Failed(format!("the copy is at revision {reached} instead of {wanted}")))
+        Err(TrialError::Failed(format!(
+            "the copy is at revision {actual_revision} instead of {expected_revision}"
+        )))
     }
 
     async fn revoke_unused_leases(&mut self, copy: &Client) -> Result<(), Status> {
@@ -138,7 +175,8 @@ impl Follower<'_> {
                 self.leases.remove(&id);
             }
         }
-        self.leases_max = LEASES_MIN.max(2 * self.leases.len());
+
+        self.lease_cleanup_threshold = LEASE_CLEANUP_THRESHOLD_MIN.max(2 * self.leases.len());
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Reads the settings of a member from a pod manifest, a systemd unit, an environment file or etcd's
-//! configuration file.
+//! Reads the settings of a member from a pod manifest, a systemd unit, an environment file or an
+//! etcd configuration file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,43 +10,46 @@ use serde_json::Value;
 
 use crate::kubeadm::{items, path_on_host};
 
-/// What a member is started with.
+/// The flags and environment with which a member is started.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct MemberConfig {
-    /// Each flag with the words that follow it.
+    /// One entry per flag: the flag itself, followed by any separate value arguments.
     pub(super) flags: Vec<Vec<String>>,
     pub(super) env: Vec<(String, String)>,
-    /// Variables, or sources of variables, whose values only the cluster knows.
+    /// Variables and variable sources whose values only Kubernetes can resolve.
     pub(super) unresolved: Vec<String>,
     /// The member's working directory, if the file determines it.
     working_dir: Option<PathBuf>,
-    /// The pod whose paths these settings have, or null.
-    spec: Value,
+    /// The pod spec that maps container paths to host paths, or null outside a pod.
+    pod_spec: Value,
 }
 
 impl MemberConfig {
+    /// Reads the file at `path`, detecting its format from the contents.
     pub(super) fn read(path: &Path) -> Result<MemberConfig> {
         let text = fs::read_to_string(path)?;
         let mut config = MemberConfig::default();
         let yaml: Value = serde_saphyr::from_str(&text).unwrap_or_default();
+        let sets_etcd_variable = |line: &str| {
+            parse_assignment(line)
+                .is_some_and(|(name, _)| name.starts_with("ETCD_") || name == "DAEMON_ARGS")
+        };
+
         if text.lines().any(|line| line.trim() == "[Service]") {
-            config.read_unit(&with_drop_ins(path, text)?)?;
+            config.read_systemd_unit(&append_drop_ins(path, text)?)?;
         } else if yaml["kind"].is_string() {
             let spec = &yaml["spec"];
             config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
-        } else if text.lines().any(|line| {
-            assignment(line).is_some_and(|it| it.0.starts_with("ETCD_") || it.0 == "DAEMON_ARGS")
-        }) {
-            config.env = text.lines().filter_map(assignment).collect();
+        } else if text.lines().any(sets_etcd_variable) {
+            config.env = text.lines().filter_map(parse_assignment).collect();
             // Debian's unit passes this variable as flags.
-            let flags = config.env.iter().filter(|it| it.0 == "DAEMON_ARGS");
-            config.read_command(flags.filter_map(|it| shlex::split(&it.1)).flatten().collect())?;
+            config.read_command(config.split_variable("DAEMON_ARGS"))?;
         } else {
-            let is_known = |flag: &Flag| flag.yaml.is_some_and(|key| !yaml[key].is_null());
-            // A Compose file may have a name too.
-            let is_etcds = table::all().any(is_known) && yaml["services"].is_null();
+            let is_set_in_yaml = |flag: &Flag| flag.yaml.is_some_and(|key| !yaml[key].is_null());
+            // A Docker Compose file can also have a top-level `name`, so rule it out.
+            let is_etcd_config = table::all().any(is_set_in_yaml) && yaml["services"].is_null();
             ensure!(
-                is_etcds,
+                is_etcd_config,
                 "this is not an etcd pod manifest, systemd unit, environment file or \
                  configuration file"
             );
@@ -56,10 +59,10 @@ impl MemberConfig {
         Ok(config)
     }
 
-    /// Returns where this host has a file or directory that the settings name.
+    /// Resolves a path from the member's settings to the corresponding path on this host.
     ///
     /// # Errors
-    /// The location is unknown, or this process cannot open it.
+    /// Fails if the path is relative to an unknown directory, or cannot be opened.
     pub(super) fn locate(&self, path: &Path) -> Result<PathBuf> {
         let path = self.working_dir.clone().unwrap_or_default().join(path);
         ensure!(
@@ -69,7 +72,7 @@ impl MemberConfig {
             path.display()
         );
 
-        let path = path_on_host(&self.spec, &path);
+        let path = path_on_host(&self.pod_spec, &path);
         if let Err(error) = fs::File::open(&path) {
             bail!(
                 "cannot open {}: {error}. Run the trial on the member's host, as root or as the \
@@ -83,114 +86,144 @@ impl MemberConfig {
     fn read_pod(&mut self, spec: &Value) -> Result<()> {
         let container = &spec["containers"][0];
         ensure!(container.is_object(), "it has no container: specify the pod manifest of a member");
+
         for variable in items(&container["env"]) {
             let name = variable["name"].as_str().unwrap_or_default();
-            // The kubelet fills some in, mostly with a name or an address.
-            let value = self.expand(variable["value"].as_str().unwrap_or("127.0.0.1"), "$(", ")");
-            let is_unknown = variable["valueFrom"].is_object()
-                && name.starts_with("ETCD_")
-                && name != "ETCD_NAME";
+            // The kubelet supplies some values, usually a name or an address. Use a placeholder.
+            let value =
+                self.expand_variables(variable["value"].as_str().unwrap_or("127.0.0.1"), "$(", ")");
             let source = &variable["valueFrom"];
-            let is_stored =
+            let is_unknown = source.is_object() && name.starts_with("ETCD_") && name != "ETCD_NAME";
+            let is_from_secret_or_config_map =
                 source["secretKeyRef"].is_object() || source["configMapKeyRef"].is_object();
-            if is_unknown || (is_stored && container.to_string().contains(&format!("$({name})"))) {
+
+            if is_unknown
+                || (is_from_secret_or_config_map
+                    && container.to_string().contains(&format!("$({name})")))
+            {
                 self.unresolved.push(name.to_owned());
             }
-            self.env.extend((!is_unknown).then(|| (name.to_owned(), value)));
+            if !is_unknown {
+                self.env.push((name.to_owned(), value));
+            }
         }
-        let words = items(&container["command"]).chain(items(&container["args"]));
-        let words = words.map(|word| self.expand(word.as_str().unwrap_or_default(), "$(", ")"));
-        self.read_command(words.collect())?;
+
+        let args = items(&container["command"])
+            .chain(items(&container["args"]))
+            .map(|arg| self.expand_variables(arg.as_str().unwrap_or_default(), "$(", ")"));
+        self.read_command(args.collect())?;
+
         if items(&container["envFrom"]).next().is_some() {
             self.unresolved.push("envFrom".to_owned());
         }
         self.working_dir = container["workingDir"].as_str().map(PathBuf::from);
-        self.spec = spec.clone();
+        self.pod_spec = spec.clone();
         Ok(())
     }
 
-    fn read_unit(&mut self, text: &str) -> Result<()> {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    fn read_systemd_unit(&mut self, text: &str) -> Result<()> {
+        let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let lines: Vec<&str> =
             text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])).collect();
-        let text = lines.join("\n").replace("\\\n", " ").replace("%H", &host).replace("%m", &host);
-        let values =
+        let text =
+            lines.join("\n").replace("\\\n", " ").replace("%H", &hostname).replace("%m", &hostname);
+        let directive_values =
             |key: &'static str| text.lines().filter_map(move |line| line.trim().strip_prefix(key));
-        let working_dir = values("WorkingDirectory=").next_back().unwrap_or("/");
+
+        let working_dir = directive_values("WorkingDirectory=").next_back().unwrap_or("/");
         self.working_dir = Some(working_dir.trim_start_matches('-').into());
-        let mut env: Vec<String> =
-            values("Environment=").filter_map(shlex::split).flatten().collect();
-        for file in values("EnvironmentFile=") {
+
+        let mut assignments: Vec<String> =
+            directive_values("Environment=").filter_map(shlex::split).flatten().collect();
+        for file in directive_values("EnvironmentFile=") {
             match fs::read_to_string(file.trim_start_matches('-').replace("%p", "etcd")) {
                 Err(error)
                     if file.starts_with('-') && error.kind() == std::io::ErrorKind::NotFound => {}
-                text => env.extend(text.with_context(|| file.to_owned())?.lines().map(Into::into)),
+                result => {
+                    let contents = result.with_context(|| file.to_owned())?;
+                    assignments.extend(contents.lines().map(Into::into));
+                }
             }
         }
-        // The last value of a variable counts.
+
+        // If a variable is assigned more than once, the last value wins.
         let env: std::collections::BTreeMap<_, _> =
-            env.iter().filter_map(|it| assignment(it)).collect();
+            assignments.iter().filter_map(|line| parse_assignment(line)).collect();
         self.env = env.into_iter().collect();
-        let command =
-            values("ExecStart=").next_back().and_then(shlex::split).context("no ExecStart")?;
-        let words = command.iter().flat_map(|word| {
-            match word.strip_prefix('$').filter(|it| !it.starts_with('{')) {
-                Some(name) => self
-                    .env
-                    .iter()
-                    .filter(|it| it.0 == name)
-                    .filter_map(|it| shlex::split(&it.1))
-                    .flatten()
-                    .collect(),
-                None => vec![self.expand(word, "${", "}")],
+
+        let command = directive_values("ExecStart=")
+            .next_back()
+            .and_then(shlex::split)
+            .context("no ExecStart")?;
+        // systemd splits `$NAME` into several arguments, but substitutes `${NAME}` in place.
+        let args = command.iter().flat_map(|arg| {
+            match arg.strip_prefix('$').filter(|name| !name.starts_with('{')) {
+                Some(name) => self.split_variable(name),
+                None => vec![self.expand_variables(arg, "${", "}")],
             }
         });
-        self.read_command(words.collect())
+        self.read_command(args.collect())
     }
 
-    fn expand(&self, text: &str, open: &str, close: &str) -> String {
-        let replace = |text: String, (name, value): &(String, String)| {
-            text.replace(&format!("{open}{name}{close}"), value)
-        };
-        self.env.iter().fold(text.to_owned(), replace)
+    /// Splits the value of an environment variable into arguments, as a shell would.
+    fn split_variable(&self, variable: &str) -> Vec<String> {
+        self.env
+            .iter()
+            .filter(|(name, _)| name == variable)
+            .filter_map(|(_, value)| shlex::split(value))
+            .flatten()
+            .collect()
     }
 
-    /// Takes the words behind the program `etcd`, which may follow another one such as `nice`.
-    fn read_command(&mut self, words: Vec<String>) -> Result<()> {
-        let is_etcd = |word: &String| word.rsplit('/').next() == Some("etcd");
-        let is_engine =
-            |word: &String| ["docker", "podman", "nerdctl"].iter().any(|it| word.ends_with(it));
-        let first = match words.first().is_none_or(|word| word.starts_with("--")) {
-            // The image names the program.
-            true => Some(0),
-            false if is_engine(&words[0]) => None,
-            false => words.iter().position(is_etcd).map(|at| at + 1),
+    /// Replaces each variable name enclosed in `prefix` and `suffix` with the variable's value.
+    fn expand_variables(&self, template: &str, prefix: &str, suffix: &str) -> String {
+        let mut text = template.to_owned();
+        for (name, value) in &self.env {
+            text = text.replace(&format!("{prefix}{name}{suffix}"), value);
+        }
+        text
+    }
+
+    /// Collects the flags after the `etcd` binary, which may be run by a wrapper such as `nice`.
+    fn read_command(&mut self, args: Vec<String>) -> Result<()> {
+        let is_etcd = |arg: &String| arg.rsplit('/').next() == Some("etcd");
+        let is_container_engine = |arg: &String| {
+            ["docker", "podman", "nerdctl"].iter().any(|engine| arg.ends_with(engine))
         };
-        let Some(first) = first else {
+
+        let first_flag_index = if args.first().is_none_or(|arg| arg.starts_with("--")) {
+            // The binary is named elsewhere, for example in the image's entrypoint.
+            Some(0)
+        } else if is_container_engine(&args[0]) {
+            None
+        } else {
+            args.iter().position(is_etcd).map(|index| index + 1)
+        };
+        let Some(first_flag_index) = first_flag_index else {
             bail!(
                 "etcd is started by a script or a container engine: specify a file with its \
                  ETCD_ variables instead"
             );
         };
-        for word in words.into_iter().skip(first) {
+
+        for arg in args.into_iter().skip(first_flag_index) {
             match self.flags.last_mut() {
-                Some(flag) if !word.starts_with('-') || word.parse::<i64>().is_ok() => {
-                    flag.push(word)
-                }
-                _ => self.flags.push(vec![word]),
+                Some(flag) if !arg.starts_with('-') || arg.parse::<i64>().is_ok() => flag.push(arg),
+                _ => self.flags.push(vec![arg]),
             }
         }
         Ok(())
     }
 }
 
-/// Appends the files that `systemctl edit` makes for a unit.
-fn with_drop_ins(unit: &Path, mut text: String) -> Result<String> {
-    let name = format!("{}.d", unit.file_name().unwrap_or_default().display());
-    let overrides =
-        ["/run/systemd/system", "/etc/systemd/system"].map(|dir| Path::new(dir).join(&name));
+/// Appends the unit's drop-in files, such as those created by `systemctl edit`.
+fn append_drop_ins(unit: &Path, mut text: String) -> Result<String> {
+    let dir_name = format!("{}.d", unit.file_name().unwrap_or_default().display());
+    let override_dirs =
+        ["/run/systemd/system", "/etc/systemd/system"].map(|dir| Path::new(dir).join(&dir_name));
+
     let mut files = std::collections::BTreeMap::new();
-    for directory in [unit.with_file_name(&name)].into_iter().chain(overrides) {
+    for directory in [unit.with_file_name(&dir_name)].into_iter().chain(override_dirs) {
         let entries = match fs::read_dir(&directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             result => result.with_context(|| directory.display().to_string())?,
@@ -209,62 +242,91 @@ fn with_drop_ins(unit: &Path, mut text: String) -> Result<String> {
 }
 
 /// Parses `NAME=value`, whose value may be in quotes.
-fn assignment(line: &str) -> Option<(String, String)> {
+fn parse_assignment(line: &str) -> Option<(String, String)> {
     let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
-    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    let unquoted =
+    let is_valid_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let unquoted_value =
         ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-    is_name.then(|| (name.to_owned(), unquoted.unwrap_or(value).to_owned()))
+    is_valid_name.then(|| (name.to_owned(), unquoted_value.unwrap_or(value).to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const ENV_FILE: &str = "# ETCD_OLD=1\nETCD_NAME=\"b\"\nMORE='--x 1 --y'\n";
+
+    fn read_config(file_name: &str, contents: &str) -> Result<MemberConfig> {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join(file_name);
+        fs::write(&path, contents).expect("write the configuration");
+        MemberConfig::read(&path)
+    }
+
+    fn format_flags(config: &MemberConfig) -> String {
+        config.flags.iter().map(|flag| flag.join(" ")).collect::<Vec<_>>().join("|")
+    }
+
+    fn format_env(config: &MemberConfig) -> String {
+        let assignments: Vec<_> =
+            config.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assignments.join("|")
+    }
+
     #[test]
-    fn each_kind_of_file_gives_flags_and_variables() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let read = |name: &str, text: &str| {
-            fs::write(directory.path().join(name), text).expect("a file");
-            let config = MemberConfig::read(&directory.path().join(name)).expect(name);
-            let env: Vec<String> =
-                config.env.iter().map(|it| format!("{}={}", it.0, it.1)).collect();
-            (
-                config.flags.iter().map(|flag| flag.join(" ")).collect::<Vec<_>>().join("|"),
-                env.join("|"),
-            )
-        };
-        let env = "# ETCD_OLD=1\nETCD_NAME=\"b\"\nMORE='--x 1 --y'\n";
-        assert_eq!(read("env", env), (String::new(), "ETCD_NAME=b|MORE=--x 1 --y".to_owned()));
+    fn member_config_reads_variables_from_environment_file() {
+        let config = read_config("env", ENV_FILE).unwrap();
+        assert_eq!(format_flags(&config), "");
+        assert_eq!(format_env(&config), "ETCD_NAME=b|MORE=--x 1 --y");
+    }
+
+    #[test]
+    fn member_config_expands_variables_in_systemd_unit() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        fs::write(directory.path().join("env"), ENV_FILE).expect("write the environment file");
         let unit = format!(
-            "[Service]\nEnvironment=ETCD_NAME=a \"DIR=/d e\"\nEnvironmentFile={}/env\nEnvironmentFile=-/nowhere\n\
+            "[Service]\nEnvironment=ETCD_NAME=a \"DIR=/d e\"\n\
+             EnvironmentFile={}/env\nEnvironmentFile=-/nowhere\n\
              ExecStart=/usr/bin/nice /opt/etcd \\\n# --old \\\n  --data-dir=${{DIR}} $MORE $NONE\n",
             directory.path().display()
         );
-        let wanted = (
-            "--data-dir=/d e|--x 1|--y".to_owned(),
-            "DIR=/d e|ETCD_NAME=b|MORE=--x 1 --y".to_owned(),
-        );
-        assert_eq!(read("trial.service", &unit), wanted);
-        let pod = "{kind: Pod, spec: {containers: [{command: [etcd, --name, $(N)], env: [{name: N, value: a}]}]}}";
-        assert_eq!(
-            read("pod.yaml", &pod.replace(": N,", ": 'N',")),
-            ("--name a".to_owned(), "N=a".to_owned())
-        );
-        assert!(
-            read("etcd.yaml", "name: a\ninitial-cluster: a=http://a:2380\n")
-                .0
-                .starts_with("--config-file=")
-        );
-        assert_eq!(read("default", "DAEMON_ARGS='--a=1'\n").0, "--a=1");
-        for other in [
+
+        let config = read_config("trial.service", &unit).unwrap();
+        assert_eq!(format_flags(&config), "--data-dir=/d e|--x 1|--y");
+        assert_eq!(format_env(&config), "DIR=/d e|ETCD_NAME=b|MORE=--x 1 --y");
+    }
+
+    #[test]
+    fn member_config_expands_variables_in_pod_manifest() {
+        let manifest = "{kind: Pod, spec: {containers: [{command: [etcd, --name, $(N)], \
+                        env: [{name: 'N', value: a}]}]}}";
+        let config = read_config("pod.yaml", manifest).unwrap();
+        assert_eq!(format_flags(&config), "--name a");
+        assert_eq!(format_env(&config), "N=a");
+    }
+
+    #[test]
+    fn member_config_passes_etcd_yaml_as_config_file_flag() {
+        let config =
+            read_config("etcd.yaml", "name: a\ninitial-cluster: a=http://a:2380\n").unwrap();
+        assert!(format_flags(&config).starts_with("--config-file="));
+    }
+
+    #[test]
+    fn member_config_reads_flags_from_debian_daemon_args() {
+        let config = read_config("default", "DAEMON_ARGS='--a=1'\n").unwrap();
+        assert_eq!(format_flags(&config), "--a=1");
+    }
+
+    #[test]
+    fn member_config_rejects_unsupported_files() {
+        for contents in [
             "kind: ClusterConfiguration",
             "{name: a, services: {}}",
             "a: b",
             "[Service]\nExecStart=/bin/docker run --name etcd image",
         ] {
-            fs::write(directory.path().join("other"), other).expect("a file");
-            MemberConfig::read(&directory.path().join("other")).expect_err(other);
+            read_config("other", contents).expect_err(contents);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a trial has found, and its reports.
+//! The results of a trial, and their text and JSON reports.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,60 +10,62 @@ use serde_json::{Value, json};
 
 use crate::error::{Failure, status_text};
 
-/// What a trial does not show.
-const LIMITS: [&str; 2] = [
+/// Notes on the limitations of a trial, printed at the end of the report.
+const CAVEATS: [&str; 2] = [
     "etcd's figures come from a member that serves your clients, whereas the copy receives \
      only the writes. etcd's memory was measured before the trial.",
     "A trial shows that Mainstay stores your data as etcd does. It does not test Raft, disk \
      syncs, authorization, lease expiry, or the CPU time of your clients' reads and watches.",
 ];
 
-/// Why a copy is no longer followed.
+/// The reason why the copy stopped following the cluster.
 #[derive(Debug)]
-pub(super) enum End {
-    /// The copy cannot reach the cluster's state, and nobody is at fault.
+pub(super) enum TrialError {
+    /// The copy cannot catch up, but no defect was found. A new snapshot may succeed.
     Restart(String),
-    /// A key is not the same on both sides.
-    Differs { key: Bytes, revision: i64, how: &'static str },
+    /// A key differs between the two sides. `description` completes "the key X ...".
+    KeyMismatch { key: Bytes, revision: i64, description: &'static str },
     /// Any other error.
     Failed(String),
 }
 
-impl End {
-    /// Converts an error of the cluster. A new copy may succeed after a transient one.
-    pub(super) fn from_source(status: tonic::Status) -> End {
+impl TrialError {
+    /// Converts an error from the source cluster. A transient error leads to a restart.
+    pub(super) fn from_source(status: tonic::Status) -> TrialError {
         if mainstay_client::is_transient(&status) {
-            End::Restart(status_text(&status))
+            TrialError::Restart(status_text(&status))
         } else {
             status.into()
         }
     }
 }
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> End {
-        End::Failed(failure.message)
+impl From<Failure> for TrialError {
+    fn from(failure: Failure) -> TrialError {
+        TrialError::Failed(failure.message)
     }
 }
 
-impl From<tonic::Status> for End {
-    fn from(status: tonic::Status) -> End {
-        End::Failed(status_text(&status))
+impl From<tonic::Status> for TrialError {
+    fn from(status: tonic::Status) -> TrialError {
+        TrialError::Failed(status_text(&status))
     }
 }
 
-impl From<anyhow::Error> for End {
-    fn from(error: anyhow::Error) -> End {
-        End::Failed(format!("{error:#}"))
+impl From<anyhow::Error> for TrialError {
+    fn from(error: anyhow::Error) -> TrialError {
+        TrialError::Failed(format!("{error:#}"))
     }
 }
 
 /// What a finding means for the startup of Mainstay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Severity {
+    /// Mainstay would start, but the user should know about this.
     Note,
-    /// The check could not be made.
+    /// The check could not be performed.
     Unknown,
+    /// Mainstay would refuse to start.
     Refused,
 }
 
@@ -77,192 +79,240 @@ impl Severity {
     }
 }
 
-/// A setting or a piece of data that Mainstay refuses or treats differently.
+/// A setting, file or cluster property that Mainstay rejects or treats differently.
 #[derive(Debug)]
-pub(super) struct Finding {
+pub(super) struct StartupFinding {
     pub(super) severity: Severity,
     pub(super) subject: String,
-    /// What happens, and the fix.
+    /// Describes the problem and how to fix it.
     pub(super) text: String,
 }
 
-/// A comparison that has found no difference.
+/// The result of a comparison that found no difference.
 #[derive(Debug, Default)]
-pub(super) struct Equal {
+pub(super) struct ComparisonSummary {
     pub(super) revision: i64,
-    pub(super) keys: u64,
+    pub(super) key_count: u64,
     /// Whether the hashes were compared too.
     pub(super) has_equal_history: bool,
     /// The prefixes with the most bytes.
-    pub(super) largest: Vec<(Bytes, List)>,
+    pub(super) largest_prefixes: Vec<(Bytes, PrefixStats)>,
 }
 
-/// The size of a prefix, and the range of its first keys, which is timed.
+/// The total size of a prefix, and the range of its first keys that is used to time a list.
 #[derive(Debug, Default)]
-pub(super) struct List {
+pub(super) struct PrefixStats {
     pub(super) total_bytes: u64,
     pub(super) start: Bytes,
     pub(super) end: Bytes,
     /// Number of keys in the range.
-    pub(super) keys: u64,
+    pub(super) key_count: u64,
     /// Size of the largest key and value in the range.
     pub(super) pair_bytes_max: u64,
 }
 
-/// The prefix of a list, and its time in etcd and in the copy.
-pub(super) type ListTime = (Bytes, [Duration; 2]);
+/// The same measurement for upstream etcd and for Mainstay.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SideBySide<T> {
+    pub(super) upstream: T,
+    pub(super) mainstay: T,
+}
 
+/// How long each side took to list the keys under a prefix.
+pub(super) struct ListTiming {
+    pub(super) prefix: Bytes,
+    pub(super) durations: SideBySide<Duration>,
+}
+
+/// Everything that a trial has found and measured so far.
 #[derive(Default)]
-pub(super) struct Outcome {
-    config: Option<String>,
-    pub(super) findings: Vec<Finding>,
-    /// The member whose figures are shown. Empty until a copy has started.
-    pub(super) source: String,
+pub(super) struct TrialOutcome {
+    config_path: Option<String>,
+    pub(super) findings: Vec<StartupFinding>,
+    /// The version and endpoint of the measured member. Empty until a copy has started.
+    pub(super) source_description: String,
     pub(super) is_following: bool,
     pub(super) revisions: u64,
     pub(super) compactions: u64,
     pub(super) restarts: u32,
     comparisons: u64,
-    last: Option<Equal>,
+    last_comparison: Option<ComparisonSummary>,
     /// etcd's metrics before the trial read any data.
-    pub(super) baseline: Metrics,
-    /// These pairs have etcd first.
-    figures: [Metrics; 2],
-    pub(super) start_times: [Option<Duration>; 2],
-    lists: Vec<ListTime>,
-    pub(super) end: Option<End>,
+    pub(super) baseline_metrics: Metrics,
+    metrics: SideBySide<Metrics>,
+    pub(super) startup_times: SideBySide<Option<Duration>>,
+    list_timings: Vec<ListTiming>,
+    /// Why the trial failed or is restarting.
+    pub(super) error: Option<TrialError>,
 }
 
-impl Outcome {
-    pub(super) fn new(config: Option<&Path>) -> Outcome {
-        Outcome { config: config.map(|path| path.display().to_string()), ..Outcome::default() }
+impl TrialOutcome {
+    pub(super) fn new(config_path: Option<&Path>) -> TrialOutcome {
+        TrialOutcome {
+            config_path: config_path.map(|path| path.display().to_string()),
+            ..TrialOutcome::default()
+        }
     }
 
     pub(super) fn add_comparison(
         &mut self,
-        equal: Equal,
-        figures: [Metrics; 2],
-        lists: Vec<ListTime>,
+        summary: ComparisonSummary,
+        metrics: SideBySide<Metrics>,
+        list_timings: Vec<ListTiming>,
     ) {
         self.comparisons += 1;
-        (self.last, self.lists) = (Some(equal), lists);
-        self.set_figures(figures);
+        self.last_comparison = Some(summary);
+        self.list_timings = list_timings;
+        self.update_metrics(metrics);
     }
 
-    /// Takes new figures, unless etcd has given none and there are older ones.
-    pub(super) fn set_figures(&mut self, figures: [Metrics; 2]) {
-        if own_memory(&figures[0]).is_some() || own_memory(&self.figures[0]).is_none() {
-            self.figures = figures;
+    /// Stores new metrics, unless scraping etcd failed and earlier metrics are available.
+    pub(super) fn update_metrics(&mut self, metrics: SideBySide<Metrics>) {
+        let is_usable = |metrics: &Metrics| unreclaimable_memory_bytes(metrics).is_some();
+        if is_usable(&metrics.upstream) || !is_usable(&self.metrics.upstream) {
+            self.metrics = metrics;
         }
     }
 
     /// Returns whether Mainstay would start, or `None` if that is not known.
     fn would_start(&self) -> Option<bool> {
-        let has = |severity| self.findings.iter().any(|finding| finding.severity == severity);
-        if has(Severity::Refused) {
+        let has_finding =
+            |severity| self.findings.iter().any(|finding| finding.severity == severity);
+        if has_finding(Severity::Refused) {
             return Some(false);
         }
-        let has_copy_started = !self.source.is_empty();
-        (self.config.is_some() && has_copy_started && !has(Severity::Unknown)).then_some(true)
+
+        let has_copy_started = !self.source_description.is_empty();
+        (self.config_path.is_some() && has_copy_started && !has_finding(Severity::Unknown))
+            .then_some(true)
     }
 
     /// Returns whether the data is equal, or `None` if that is not known.
     fn is_equal(&self) -> Option<bool> {
-        match self.end {
-            Some(End::Differs { .. }) => Some(false),
+        match self.error {
+            Some(TrialError::KeyMismatch { .. }) => Some(false),
             Some(_) => None,
-            None => self.last.as_ref().map(|_| true),
+            None => self.last_comparison.as_ref().map(|_| true),
         }
     }
 
     pub(super) fn is_success(&self) -> bool {
         // Without a configuration, only the comparison was requested.
-        self.would_start().unwrap_or(self.config.is_none()) && self.is_equal() == Some(true)
+        self.would_start().unwrap_or(self.config_path.is_none()) && self.is_equal() == Some(true)
     }
 
-    fn start(&self) -> Report {
-        let answer = match (&self.config, self.would_start()) {
+    fn startup_report(&self) -> Report {
+        let verdict = match (&self.config_path, self.would_start()) {
             (_, Some(false)) => "Not without changes.".to_owned(),
-            (Some(config), Some(true)) => format!("Yes, with {config}."),
+            (Some(config_path), Some(true)) => format!("Yes, with {config_path}."),
             (Some(_), None) => "Unknown, because not everything could be checked.".to_owned(),
             (None, _) => {
                 "Pass --config FILE to check the member's flags and certificates.".to_owned()
             }
         };
-        let mut report = Report::new(format!("Would it start? {answer}"));
-        let line = |finding: &Finding| {
+
+        let mut report = Report::new(format!("Would it start? {verdict}"));
+        let format_finding = |finding: &StartupFinding| {
             format!("{}: {}: {}", finding.severity.name(), finding.subject, finding.text)
         };
-        report.notes = self.findings.iter().map(line).collect();
+        report.notes = self.findings.iter().map(format_finding).collect();
         report
     }
 
-    fn data(&self) -> Report {
-        let answer = match (&self.end, &self.last) {
-            (Some(End::Differs { key, revision, how }), _) => {
-                format!("No. At revision {revision}, the key {} {how}.", printable(key))
+    fn data_report(&self) -> Report {
+        let verdict = match (&self.error, &self.last_comparison) {
+            (Some(TrialError::KeyMismatch { key, revision, description }), _) => {
+                format!("No. At revision {revision}, the key {} {description}.", printable(key))
             }
-            (Some(End::Failed(why) | End::Restart(why)), _) => format!("Unknown: {why}"),
-            (None, Some(it)) => {
-                format!("Yes. All {} keys are equal at revision {}.", count(it.keys), it.revision)
+            (Some(TrialError::Failed(reason) | TrialError::Restart(reason)), _) => {
+                format!("Unknown: {reason}")
+            }
+            (None, Some(summary)) => {
+                format!(
+                    "Yes. All {} keys are equal at revision {}.",
+                    count(summary.key_count),
+                    summary.revision
+                )
             }
             (None, None) => "Unknown until the first comparison.".to_owned(),
         };
-        let mut report = Report::new(format!("Would it hold the same data? {answer}"));
-        if self.end.is_none() && self.last.as_ref().is_some_and(|last| last.has_equal_history) {
+
+        let mut report = Report::new(format!("Would it hold the same data? {verdict}"));
+        if self.error.is_none()
+            && self.last_comparison.as_ref().is_some_and(|summary| summary.has_equal_history)
+        {
             report.notes.push("The history hashes were equal.".to_owned());
         }
+
         let counts = [self.revisions, self.compactions, self.comparisons, self.restarts.into()];
         let columns = &["revisions followed", "compactions", "comparisons", "new snapshots"];
         report.table = Table { columns, rows: vec![counts.map(Cell::Count).to_vec()] };
         report
     }
 
-    fn gain(&self) -> Report {
-        let bytes = |read: &dyn Fn(&Metrics) -> Option<f64>| {
-            self.figures.each_ref().map(|metrics| read(metrics).map(|it| Cell::Bytes(it as u64)))
+    fn benefits_report(&self) -> Report {
+        let bytes_cell =
+            |bytes: Option<f64>| Cell::from(bytes.map(|bytes| Cell::Bytes(bytes as u64)));
+        let duration_cell = |duration: Duration| Cell::Micros(duration.as_micros() as u64);
+        let size_row = |label: &str, metric: &str| {
+            vec![
+                label.into(),
+                bytes_cell(self.metrics.upstream.get(metric)),
+                bytes_cell(self.metrics.mainstay.get(metric)),
+            ]
         };
-        let time = |time: Duration| Cell::Micros(time.as_micros() as u64);
-        let memory = [&self.baseline, &self.figures[1]]
-            .map(|metrics| own_memory(metrics).map(|bytes| Cell::Bytes(bytes as u64)));
+
         let mut rows = vec![
-            ("memory, excluding cached database pages".to_owned(), memory),
-            ("database file".to_owned(), bytes(&|it| it.get("etcd_mvcc_db_total_size_in_bytes"))),
-            (
-                "database in use".to_owned(),
-                bytes(&|it| it.get("etcd_mvcc_db_total_size_in_use_in_bytes")),
-            ),
-            ("startup time".to_owned(), self.start_times.map(|it| it.map(time))),
+            vec![
+                "memory, excluding cached database pages".into(),
+                bytes_cell(unreclaimable_memory_bytes(&self.baseline_metrics)),
+                bytes_cell(unreclaimable_memory_bytes(&self.metrics.mainstay)),
+            ],
+            size_row("database file", "etcd_mvcc_db_total_size_in_bytes"),
+            size_row("database in use", "etcd_mvcc_db_total_size_in_use_in_bytes"),
+            vec![
+                "startup time".into(),
+                self.startup_times.upstream.map(duration_cell).into(),
+                self.startup_times.mainstay.map(duration_cell).into(),
+            ],
         ];
-        for (prefix, times) in &self.lists {
-            rows.push((format!("list of {}", printable(prefix)), times.map(|it| Some(time(it)))));
+        for ListTiming { prefix, durations } in &self.list_timings {
+            rows.push(vec![
+                format!("list of {}", printable(prefix)).into(),
+                duration_cell(durations.upstream),
+                duration_cell(durations.mainstay),
+            ]);
         }
-        let row = |(name, [etcd, ours]): (String, [Option<Cell>; 2])| {
-            vec![name.into(), etcd.into(), ours.into()]
-        };
-        let mut report = Report::new(format!("What would I gain? Compared with {}:", self.source));
-        report.table = Table {
-            columns: &["figure", "etcd", "mainstay"],
-            rows: rows.into_iter().map(row).collect(),
-        };
-        let hint = "Pass --upstream PROGRAM to also measure the startup time of upstream etcd on the copy.";
-        report.notes.extend(self.start_times[0].is_none().then(|| hint.to_owned()));
-        report.notes.extend(LIMITS.map(str::to_owned));
+
+        let mut report =
+            Report::new(format!("What would I gain? Compared with {}:", self.source_description));
+        report.table = Table { columns: &["figure", "etcd", "mainstay"], rows };
+        if self.startup_times.upstream.is_none() {
+            let hint = "Pass --upstream PROGRAM to also measure the startup time of upstream etcd \
+                        on the copy.";
+            report.notes.push(hint.to_owned());
+        }
+        report.notes.extend(CAVEATS.map(str::to_owned));
         report
     }
 
     pub(super) fn live_view(&self) -> String {
-        format!("{}\n\n{}", self.data().text(), self.gain().table.lines().join("\n"))
+        format!(
+            "{}\n\n{}",
+            self.data_report().text(),
+            self.benefits_report().table.lines().join("\n")
+        )
     }
 
-    pub(super) fn text(&self) -> String {
-        let gain = self.last.as_ref().map(|_| self.gain());
-        let reports = [self.start(), self.data()].into_iter().chain(gain);
+    pub(super) fn to_text(&self) -> String {
+        let benefits_report = self.last_comparison.as_ref().map(|_| self.benefits_report());
+        let reports =
+            [self.startup_report(), self.data_report()].into_iter().chain(benefits_report);
         reports.map(|report| report.text()).collect::<Vec<_>>().join("\n\n")
     }
 
-    pub(super) fn json(&self) -> Value {
-        let finding = |finding: &Finding| {
+    pub(super) fn to_json(&self) -> Value {
+        let finding_to_json = |finding: &StartupFinding| {
             let is_known = finding.severity != Severity::Unknown;
             json!({
                 "refused": is_known.then_some(finding.severity == Severity::Refused),
@@ -270,33 +320,35 @@ impl Outcome {
                 "text": one_line(&finding.text),
             })
         };
-        let difference = match &self.end {
-            Some(End::Differs { key, revision, .. }) => {
+        let difference = match &self.error {
+            Some(TrialError::KeyMismatch { key, revision, .. }) => {
                 json!({ "key": printable(key), "revision": revision })
             }
             _ => Value::Null,
         };
+
         json!({
             "would_start": self.would_start(),
-            "findings": self.findings.iter().map(finding).collect::<Vec<_>>(),
+            "findings": self.findings.iter().map(finding_to_json).collect::<Vec<_>>(),
             "equal": self.is_equal(),
-            "revision": self.last.as_ref().map(|equal| equal.revision),
+            "revision": self.last_comparison.as_ref().map(|summary| summary.revision),
             "difference": difference,
-            "data": self.data().json(),
-            "gain": self.last.as_ref().map(|_| self.gain().json()),
+            "data": self.data_report().json(),
+            "gain": self.last_comparison.as_ref().map(|_| self.benefits_report().json()),
         })
     }
 }
 
-/// Returns the memory that a member cannot do without. The resident memory of upstream's etcd also
-/// has the pages of its mapped db, which the kernel may drop. Mainstay maps no db.
-fn own_memory(metrics: &Metrics) -> Option<f64> {
-    let resident = metrics.get("process_resident_memory_bytes")?;
-    let held = || {
-        Some(
-            metrics.get("go_memstats_sys_bytes")?
-                - metrics.get("go_memstats_heap_released_bytes")?,
-        )
-    };
-    Some(held().map_or(resident, |held| held.min(resident)))
+/// Returns a member's memory use, excluding pages that the kernel can reclaim.
+///
+/// Upstream's resident memory includes its memory-mapped database, so the Go runtime's own figure
+/// is used if it is lower. Mainstay does not map its database.
+fn unreclaimable_memory_bytes(metrics: &Metrics) -> Option<f64> {
+    let resident_bytes = metrics.get("process_resident_memory_bytes")?;
+    match (metrics.get("go_memstats_sys_bytes"), metrics.get("go_memstats_heap_released_bytes")) {
+        (Some(system_bytes), Some(released_bytes)) => {
+            Some((system_bytes - released_bytes).min(resident_bytes))
+        }
+        _ => Some(resident_bytes),
+    }
 }

@@ -11,13 +11,13 @@ use mainstay_limits::{Limit, Overrides};
 use mainstay_types::format_bytes;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-/// Free disk space that a trial leaves to others.
-const SPACE_LEFT: u64 = 1 << 30;
+/// Disk space that a trial leaves free for other processes.
+const DISK_RESERVE_BYTES: u64 = 1 << 30;
 const MEMORY_BYTES_MIN: u64 = 64 << 20;
-/// Interval between two measurements.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// How often memory use and free disk space are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The memory limit of this process and the private member together.
+/// The combined memory limit of this process and the private member, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemoryLimit(u64);
 
@@ -25,12 +25,15 @@ impl MemoryLimit {
     /// Parses `--memory`. The result is at most half of the memory of the host or container.
     pub(super) fn parse(text: &str) -> Result<MemoryLimit> {
         let limits = format!("memory-bytes={text}").parse::<Overrides>().ok();
-        let bytes = limits.and_then(|limits| limits.get(Limit::Memory));
-        let bytes = bytes.filter(|bytes| *bytes >= MEMORY_BYTES_MIN).with_context(|| {
-            format!("--memory {text} is not a valid memory limit: use a value of 64MiB or more")
-        })?;
-        let total = mainstay_env_os::memory_limit().unwrap_or(1 << 40);
-        Ok(MemoryLimit(bytes.min(total / 2).max(MEMORY_BYTES_MIN)))
+        let bytes = limits
+            .and_then(|limits| limits.get(Limit::Memory))
+            .filter(|bytes| *bytes >= MEMORY_BYTES_MIN)
+            .with_context(|| {
+                format!("--memory {text} is not a valid memory limit: use a value of 64MiB or more")
+            })?;
+
+        let total_bytes = mainstay_env_os::memory_limit().unwrap_or(1 << 40);
+        Ok(MemoryLimit(bytes.min(total_bytes / 2).max(MEMORY_BYTES_MIN)))
     }
 
     /// Returns the memory budget of the private member.
@@ -48,53 +51,56 @@ impl MemoryLimit {
         (self.0 / 32) as usize
     }
 
-    /// Fails unless `directory` has space for `bytes` more. On tmpfs, they must fit in memory too.
+    /// Fails unless `directory` can hold `bytes` more. On tmpfs, they must also fit this limit.
     pub(super) fn check_space(self, directory: &Path, bytes: u64) -> Result<()> {
         let name = directory.display();
         let stats = rustix::fs::statvfs(directory).with_context(|| format!("--dir {name}"))?;
-        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
+
         ensure!(
-            free >= bytes + SPACE_LEFT,
+            free_bytes >= bytes + DISK_RESERVE_BYTES,
             "{name} has {} free, but {} is required: choose another --dir",
-            format_bytes(free),
-            format_bytes(bytes + SPACE_LEFT)
+            format_bytes(free_bytes),
+            format_bytes(bytes + DISK_RESERVE_BYTES)
         );
         ensure!(
-            bytes <= self.0 || !is_in_memory(directory),
+            bytes <= self.0 || !is_on_tmpfs(directory),
             "{name} is on tmpfs, where the copy would exceed --memory: choose another --dir"
         );
         Ok(())
     }
 
-    /// Returns when the trial in `root` exceeds this limit, or its disk is nearly full. The member's
-    /// budget alone is not enough, because its key index grows with the data.
+    /// Runs until the trial in `root` exceeds this limit or its disk is nearly full. The member's
+    /// own budget is not enough, because its key index grows with the data.
     pub(super) async fn enforce(self, root: &Path) -> Result<Infallible> {
         loop {
             self.check_space(root, 0)?;
 
-            let own = anonymous_bytes("self").context("cannot read /proc/self/status")?;
+            let process_bytes =
+                anonymous_memory_bytes("self").context("cannot read /proc/self/status")?;
             let pid = fs::read_to_string(root.join("pid")).ok();
-            let member = pid.and_then(|pid| anonymous_bytes(&pid)).unwrap_or(0);
-            let files = if is_in_memory(root) { allocated_bytes(root) } else { 0 };
+            let member_bytes = pid.and_then(|pid| anonymous_memory_bytes(&pid)).unwrap_or(0);
+            let tmpfs_bytes = if is_on_tmpfs(root) { allocated_bytes(root) } else { 0 };
             ensure!(
-                own + member + files <= self.0,
+                process_bytes + member_bytes + tmpfs_bytes <= self.0,
                 "the trial reached its memory limit of {}: raise --memory, on a host with at \
                  least twice that much",
                 format_bytes(self.0)
             );
-            tokio::time::sleep(INTERVAL).await;
+
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }
 
 /// Returns the resident memory of a process, without the file pages that the kernel can drop.
-fn anonymous_bytes(pid: &str) -> Option<u64> {
+fn anonymous_memory_bytes(pid: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
     Some(value.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
 }
 
-fn is_in_memory(directory: &Path) -> bool {
+fn is_on_tmpfs(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|stats| stats.filesystem_type() == TMPFS_MAGIC)
 }
 
@@ -110,16 +116,16 @@ pub(super) fn raise_oom_score() {
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
 }
 
-/// Runs `work` on a thread with low CPU priority, which the processes that it starts inherit. The
-/// main thread keeps its priority, because etcd must not wait for it.
-pub(super) async fn at_low_priority<T: Send + 'static>(
+/// Runs `work` on a thread with low CPU priority, which child processes inherit. The main thread
+/// keeps its priority so that etcd never has to wait for it.
+pub(super) async fn run_at_low_priority<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (sender, result) = tokio::sync::oneshot::channel();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().spawn(move || {
         // On Linux, this changes only the calling thread.
         let _ = rustix::process::setpriority_process(None, 10);
         let _ = sender.send(work());
     })?;
-    result.await?
+    receiver.await?
 }

@@ -1,4 +1,4 @@
-//! The requests of an undo.
+//! The reads and conditional writes that an undo sends to the live cluster.
 
 use bytes::Bytes;
 use mainstay_client::Client;
@@ -12,20 +12,20 @@ use tonic::Status;
 use crate::error::Failure;
 use crate::session::Session;
 
-/// Keys of one read.
+/// Maximum number of keys per range request.
 const PAGE_KEYS: i64 = 500;
 
-pub(super) struct Cluster<'a> {
+pub(super) struct LiveCluster<'a> {
     pub(super) session: &'a Session,
     pub(super) client: Client,
 }
 
-impl Cluster<'_> {
+impl LiveCluster<'_> {
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
         Ok(self.session.with_command_timeout(self.client.kv().range(request)).await?.into_inner())
     }
 
-    /// Returns the current revision, from a read of a key that the user may read.
+    /// Returns the current revision. `key` can be any key that the user is permitted to read.
     pub(super) async fn revision(&self, key: &[u8]) -> Result<i64, Failure> {
         let request = pb::RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
         Ok(self.range(request).await?.header.unwrap_or_default().revision)
@@ -36,7 +36,7 @@ impl Cluster<'_> {
         Ok(self.range(request).await?.kvs.pop())
     }
 
-    /// Passes the selected keys of the cluster to `visit` while it returns true. Returns a header.
+    /// Calls `visit` for each selected key until it returns `false`. Returns the last header.
     pub(super) async fn scan(
         &self,
         selector: &Selector,
@@ -44,7 +44,8 @@ impl Cluster<'_> {
     ) -> Result<pb::ResponseHeader, Failure> {
         let mut header = pb::ResponseHeader::default();
         for range in selector.ranges() {
-            // Pages may have different revisions. Each write compares the revision of its own key.
+            // Pages may be read at different revisions. This is safe because each write is
+            // conditional on the mod revision of its own key.
             let mut request = pb::RangeRequest { limit: PAGE_KEYS, ..range };
             loop {
                 let page = self.range(request.clone()).await?;
@@ -63,20 +64,25 @@ impl Cluster<'_> {
         Ok(header)
     }
 
-    /// Puts a value or deletes the key, if it has the mod revision `seen`. Returns the new revision.
-    pub(super) async fn replace(
+    /// Puts `value`, or deletes the key if it is `None`, provided that the key's mod revision is
+    /// `expected_mod_revision`.
+    ///
+    /// Returns the revision of the write, or `None` if the key has changed. The inner error is
+    /// the status of a failed RPC, and the outer error is the command timeout.
+    pub(super) async fn compare_and_swap(
         &self,
         key: &Bytes,
-        seen: i64,
+        expected_mod_revision: i64,
         value: Option<Bytes>,
     ) -> Result<Result<Option<i64>, Status>, Failure> {
         let compare = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(seen)),
+            target_union: Some(TargetUnion::ModRevision(expected_mod_revision)),
             range_end: Bytes::new(),
         };
+
         let key = key.clone();
         let request = Some(match value {
             Some(value) => Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }),
@@ -86,8 +92,12 @@ impl Cluster<'_> {
         });
         let success = vec![pb::RequestOp { request }];
         let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+
         let call = async { Ok(self.client.kv().txn(txn).await) };
-        let response = self.session.with_command_timeout(call).await?.map(|it| it.into_inner());
-        Ok(response.map(|it| it.succeeded.then(|| it.header.unwrap_or_default().revision)))
+        let result =
+            self.session.with_command_timeout(call).await?.map(tonic::Response::into_inner);
+        Ok(result.map(|response| {
+            response.succeeded.then(|| response.header.unwrap_or_default().revision)
+        }))
     }
 }

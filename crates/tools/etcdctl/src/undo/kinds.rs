@@ -5,57 +5,60 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// How much depends on an object outside etcd.
+/// Classifies an object by the effects that changing it can have outside etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum RiskClass {
     /// Only holds data, which the archive also has.
     Passive,
     /// Starts and stops pods.
     Workload,
     /// Any other built-in object.
     Ordinary,
-    /// May be edited, but deleting or replacing it can take volumes with it.
+    /// May be edited, but deleting or replacing it can also delete volumes.
     Container,
-    /// Represents something outside etcd. It may be put back, but is left alone while it exists.
+    /// Represents something outside etcd. May be restored if missing, but not changed otherwise.
     External,
     /// Records the present state of the outside world, and is never written.
     Observed,
 }
 
-/// A field that is changed in the old value, so that the object's controller destroys nothing.
+/// A change to the restored value that keeps the object's controller from destroying data.
 #[derive(Debug)]
 enum Safeguard {
-    /// A deletion policy, whose default is `Retain`.
+    /// Sets the deletion policy at this path to `Retain`, which is also its default.
     Retain(&'static [&'static str]),
+    /// Sets `spec.suspend` to true.
     Suspend,
 }
 
+/// The undo rules for a group of Kubernetes resources.
 #[derive(Debug)]
-pub(super) struct Kind {
+pub(super) struct ResourceKind {
     /// Directories below `/registry/`.
     resources: &'static [&'static str],
-    pub(super) class: Class,
+    pub(super) class: RiskClass,
     safeguards: &'static [Safeguard],
-    /// What happens when such an object is written.
+    /// The consequence of writing such an object, as shown to the user in the plan.
     pub(super) effect: Option<&'static str>,
 }
 
-const ORDINARY: Kind =
-    Kind { resources: &[], class: Class::Ordinary, safeguards: &[], effect: None };
-const EXTERNAL: Kind = Kind { class: Class::External, ..ORDINARY };
-const CUSTOM: Kind = Kind { effect: Some("its controller acts on it again"), ..EXTERNAL };
-const LOAD_BALANCER: Kind = Kind {
+const ORDINARY_KIND: ResourceKind =
+    ResourceKind { resources: &[], class: RiskClass::Ordinary, safeguards: &[], effect: None };
+const EXTERNAL_KIND: ResourceKind = ResourceKind { class: RiskClass::External, ..ORDINARY_KIND };
+const CUSTOM_RESOURCE_KIND: ResourceKind =
+    ResourceKind { effect: Some("its controller acts on it again"), ..EXTERNAL_KIND };
+const LOAD_BALANCER_KIND: ResourceKind = ResourceKind {
     effect: Some("a deleted load balancer is recreated, and its address may change"),
-    ..EXTERNAL
+    ..EXTERNAL_KIND
 };
 
-const KINDS: &[Kind] = &[
-    Kind {
+const KINDS: &[ResourceKind] = &[
+    ResourceKind {
         resources: &["secrets", "configmaps", "serviceaccounts"],
-        class: Class::Passive,
-        ..ORDINARY
+        class: RiskClass::Passive,
+        ..ORDINARY_KIND
     },
-    Kind {
+    ResourceKind {
         resources: &[
             "deployments",
             "replicasets",
@@ -63,96 +66,111 @@ const KINDS: &[Kind] = &[
             "controllers",
             "horizontalpodautoscalers",
         ],
-        class: Class::Workload,
+        class: RiskClass::Workload,
         effect: Some("pods may be started or stopped"),
-        ..ORDINARY
+        ..ORDINARY_KIND
     },
-    Kind {
+    ResourceKind {
         resources: &["cronjobs"],
-        class: Class::Workload,
+        class: RiskClass::Workload,
         safeguards: &[Safeguard::Suspend],
         effect: Some("suspended: it starts no Jobs until you resume it"),
     },
-    Kind { resources: &["namespaces"], class: Class::Container, ..ORDINARY },
-    Kind {
+    ResourceKind { resources: &["namespaces"], class: RiskClass::Container, ..ORDINARY_KIND },
+    ResourceKind {
         resources: &["statefulsets"],
-        class: Class::Container,
+        class: RiskClass::Container,
         safeguards: &[
             Safeguard::Retain(&["spec", "persistentVolumeClaimRetentionPolicy", "whenDeleted"]),
             Safeguard::Retain(&["spec", "persistentVolumeClaimRetentionPolicy", "whenScaled"]),
         ],
         effect: Some("with claim retention policy Retain; a missing claim is recreated empty"),
     },
-    Kind {
+    ResourceKind {
         resources: &["persistentvolumes"],
         safeguards: &[Safeguard::Retain(&["spec", "persistentVolumeReclaimPolicy"])],
         effect: Some("with reclaim policy Retain; an erased disk does not come back"),
-        ..EXTERNAL
+        ..EXTERNAL_KIND
     },
-    Kind {
+    ResourceKind {
         resources: &["persistentvolumeclaims"],
         effect: Some("binds to its volume if that was retained, and is Lost otherwise"),
-        ..EXTERNAL
+        ..EXTERNAL_KIND
     },
-    Kind {
+    ResourceKind {
         resources: &[
             "snapshot.storage.k8s.io/volumesnapshotcontents",
             "groupsnapshot.storage.k8s.io/volumegroupsnapshotcontents",
         ],
         safeguards: &[Safeguard::Retain(&["spec", "deletionPolicy"])],
         effect: Some("with deletion policy Retain; an erased snapshot does not come back"),
-        ..EXTERNAL
+        ..EXTERNAL_KIND
     },
-    Kind {
+    ResourceKind {
         resources: &[
             "snapshot.storage.k8s.io/volumesnapshots",
             "groupsnapshot.storage.k8s.io/volumegroupsnapshots",
         ],
         effect: Some("usable only if its snapshot content was retained"),
-        ..EXTERNAL
+        ..EXTERNAL_KIND
     },
-    Kind { resources: &["jobs"], effect: Some("had finished, and does not run again"), ..EXTERNAL },
-    Kind {
+    ResourceKind {
+        resources: &["jobs"],
+        effect: Some("had finished, and does not run again"),
+        ..EXTERNAL_KIND
+    },
+    ResourceKind {
         resources: &["pods"],
         effect: Some("starts again with empty temporary volumes, unless it had finished"),
-        ..EXTERNAL
+        ..EXTERNAL_KIND
     },
-    Kind { resources: &["ingress"], class: Class::Ordinary, ..LOAD_BALANCER },
-    Kind { resources: &["minions", "resourceclaims"], ..CUSTOM },
-    Kind { resources: &["volumeattachments", "csinodes"], class: Class::Observed, ..ORDINARY },
+    ResourceKind { resources: &["ingress"], class: RiskClass::Ordinary, ..LOAD_BALANCER_KIND },
+    ResourceKind { resources: &["minions", "resourceclaims"], ..CUSTOM_RESOURCE_KIND },
+    ResourceKind {
+        resources: &["volumeattachments", "csinodes"],
+        class: RiskClass::Observed,
+        ..ORDINARY_KIND
+    },
 ];
 
-impl Kind {
-    pub(super) fn of(resource: &str, object: &Value) -> &'static Kind {
+impl ResourceKind {
+    pub(super) fn classify(resource: &str, object: &Value) -> &'static ResourceKind {
         match KINDS.iter().find(|kind| kind.resources.contains(&resource)) {
             Some(kind) => kind,
-            None if resource.contains('.') => &CUSTOM,
-            None if object["spec"]["type"] == "LoadBalancer" => &LOAD_BALANCER,
-            None => &ORDINARY,
+            None if resource.contains('.') => &CUSTOM_RESOURCE_KIND,
+            None if object["spec"]["type"] == "LoadBalancer" => &LOAD_BALANCER_KIND,
+            None => &ORDINARY_KIND,
         }
     }
 
     /// Returns whether an object of this kind may be put back without knowing its fields.
     pub(super) fn is_harmless(&self) -> bool {
-        matches!(self.class, Class::Passive | Class::Workload | Class::Container)
+        matches!(self.class, RiskClass::Passive | RiskClass::Workload | RiskClass::Container)
             && self.safeguards.is_empty()
     }
 
     /// Returns the stored value of `object` with the safeguards set, or `None` if that fails.
-    pub(super) fn safeguard(&self, mut stored: Bytes, object: &Value) -> Option<Bytes> {
+    pub(super) fn apply_safeguards(
+        &self,
+        mut stored_value: Bytes,
+        object: &Value,
+    ) -> Option<Bytes> {
         for safeguard in self.safeguards {
             // An unknown API version is decoded without its spec.
             object.get("spec")?;
+
             let (path, value) = match safeguard {
                 Safeguard::Retain(path) => (*path, json!("Retain")),
                 Safeguard::Suspend => (&["spec", "suspend"][..], json!(true)),
             };
-            let current = path.iter().fold(object, |node, name| &node[name]);
-            let has_safe_default = current.is_null() && matches!(safeguard, Safeguard::Retain(_));
-            if *current != value && !has_safe_default {
-                stored = mainstay_kube_objects::with_field(&stored, path, &value)?.into();
+            let current_value = path.iter().fold(object, |node, name| &node[name]);
+            let has_safe_default =
+                current_value.is_null() && matches!(safeguard, Safeguard::Retain(_));
+            if *current_value != value && !has_safe_default {
+                stored_value =
+                    mainstay_kube_objects::with_field(&stored_value, path, &value)?.into();
             }
         }
-        Some(stored)
+        Some(stored_value)
     }
 }

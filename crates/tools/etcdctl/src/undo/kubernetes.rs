@@ -1,169 +1,228 @@
-//! The order and the refusals that make an undo safe under a running Kubernetes.
+//! Orders and checks an undo plan so that it is safe to apply while Kubernetes is running.
 //!
 //! The garbage collector remembers the UIDs of deleted owners. It examines an object if it sees a
-//! dependent of that object first, and deletes the object if it remembers its owner. So an object
-//! that has an owner returns a stage before its own dependents.
+//! dependent of that object first, and deletes the object if it remembers its owner as deleted. An
+//! object that has an owner is therefore restored one stage before its own dependents.
 //!
-//! A namespace returns last. Until then the API server refuses new objects in it, so that no
-//! controller replaces an object that is about to return.
+//! A namespace is restored last. Until then the API server rejects new objects in it, so no
+//! controller can replace an object that is about to be restored.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_etcdutl::archive::{Past, Selector, show_key};
 
-use super::cluster::Cluster;
-use super::kinds::Class;
-use super::metadata::{DEFINITIONS, Metadata, NAMESPACES};
-use super::plan::{Action, Step};
+use super::cluster::LiveCluster;
+use super::kinds::RiskClass;
+use super::metadata::{CRD_PREFIX, NAMESPACES_PREFIX, ObjectMetadata};
+use super::plan::{UndoAction, UndoStep};
 use super::safety::{self, LiveObjects};
 use crate::error::Failure;
 use crate::output::print_error;
 
-/// What to do before waiting for a deletion, which may erase volumes.
-const RETAIN_FIRST: &str = "first set the reclaim policy of all affected volumes and the deletion \
-    policy of their snapshots to Retain, or they may be erased";
-/// Owners above an object that are followed. References may form a circle.
-const DEPTH_MAX: u32 = 16;
+/// Advice for a user who must wait for a deletion to finish, since it may erase volumes.
+const RETAIN_VOLUMES_HINT: &str = "first set the reclaim policy of all affected volumes and the \
+    deletion policy of their snapshots to Retain, or they may be erased";
+/// Maximum length of an ownership chain that is followed. Owner references may form a cycle.
+const OWNER_DEPTH_MAX: u32 = 16;
 
-fn is_below(step: &Step, prefix: &str) -> bool {
+fn has_key_prefix(step: &UndoStep, prefix: &str) -> bool {
     step.kv.key.starts_with(prefix.as_bytes())
 }
 
 /// Returns whether objects of this kind normally own no others.
-fn is_leaf(step: &Step) -> bool {
-    is_below(step, NAMESPACES)
-        || step.old.as_ref().is_some_and(|old| old.kind.class == Class::Passive)
+fn is_leaf(step: &UndoStep) -> bool {
+    has_key_prefix(step, NAMESPACES_PREFIX)
+        || step
+            .old_object
+            .as_ref()
+            .is_some_and(|old_object| old_object.kind.class == RiskClass::Passive)
 }
 
 /// Sorts the steps into stages, and skips those that are unsafe or that Kubernetes would revert.
-pub(super) fn arrange(steps: &mut Vec<Step>, live: &LiveObjects) {
-    safety::restrict(steps, live);
+pub(super) fn arrange_steps(steps: &mut Vec<UndoStep>, live_objects: &LiveObjects) {
+    safety::apply_safety_rules(steps, live_objects);
 
-    let is_returning = |it: &&Step| it.action == Action::PutBack && is_below(it, NAMESPACES);
-    let returning: BTreeSet<_> =
-        steps.iter().filter(is_returning).map(|it| it.kv.key.to_vec()).collect();
-    let places = places(steps);
-    for (step, (_, depth)) in steps.iter_mut().zip(&places) {
-        step.stage = (*depth).max(1);
-        let Some(old) = step.old.as_ref().filter(|_| step.action.puts()) else { continue };
-        // In a living namespace the controller has created other pods by then.
-        let is_replaced = is_below(step, "/registry/endpointslices/")
-            || is_below(step, "/registry/pods/")
-                && old.namespace.as_ref().is_none_or(|key| !returning.contains(key));
-        if old.is_deleted {
-            step.action = Action::SkipDeleted;
-        } else if old.has_controller && is_replaced {
-            step.action = Action::SkipControlled;
-        } else if returning.contains(&*step.kv.key) {
-            step.stage = DEPTH_MAX + 2;
-        } else if is_below(step, DEFINITIONS) || is_below(step, NAMESPACES) {
-            // Kinds have to be served, and the deletion of a namespace has to end.
+    let restores_namespace = |step: &&UndoStep| {
+        step.action == UndoAction::PutBack && has_key_prefix(step, NAMESPACES_PREFIX)
+    };
+    let restored_namespaces: BTreeSet<_> =
+        steps.iter().filter(restores_namespace).map(|step| step.kv.key.to_vec()).collect();
+    let positions = compute_owner_tree_positions(steps);
+    for (step, position) in steps.iter_mut().zip(&positions) {
+        step.stage = position.depth.max(1);
+        let Some(old_object) = step.old_object.as_ref().filter(|_| step.action.is_put()) else {
+            continue;
+        };
+
+        // If the namespace still exists, controllers will have created replacement pods.
+        let is_namespace_restored =
+            old_object.namespace.as_ref().is_some_and(|key| restored_namespaces.contains(key));
+        let is_replaced = has_key_prefix(step, "/registry/endpointslices/")
+            || (has_key_prefix(step, "/registry/pods/") && !is_namespace_restored);
+        if old_object.is_terminating {
+            step.action = UndoAction::SkipDeleted;
+        } else if old_object.has_controller && is_replaced {
+            step.action = UndoAction::SkipControlled;
+        } else if restored_namespaces.contains(&*step.kv.key) {
+            step.stage = OWNER_DEPTH_MAX + 2;
+        } else if has_key_prefix(step, CRD_PREFIX) || has_key_prefix(step, NAMESPACES_PREFIX) {
+            // A CRD must be served, and a namespace's deletion canceled, before other writes.
             step.stage = 0;
-        } else if old.resource.starts_with("persistentvolume") && old.owners.is_empty() {
+        } else if old_object.resource.starts_with("persistentvolume")
+            && old_object.owners.is_empty()
+        {
             // A StatefulSet would replace a missing claim with an empty one.
             step.stage = 0;
-        } else if old.is_opaque {
-            // Its owners are unknown.
-            step.stage = DEPTH_MAX + 1;
+        } else if old_object.is_opaque {
+            // Its owners are unknown, so write it after every possible owner.
+            step.stage = OWNER_DEPTH_MAX + 1;
         }
     }
-    // The newest dependent follows its owner at once, before a controller misses it.
-    let mut sorted: Vec<_> = std::mem::take(steps).into_iter().zip(places).collect();
-    sorted.sort_by_key(|(step, (root, depth))| {
-        (step.stage, *root, *depth, Reverse(step.kv.mod_revision))
+
+    // Write dependents right after their owner, newest first, before a controller notices that
+    // they are missing.
+    let mut sorted_steps: Vec<_> = std::mem::take(steps).into_iter().zip(positions).collect();
+    sorted_steps.sort_by_key(|(step, position)| {
+        (step.stage, position.root_index, position.depth, Reverse(step.kv.mod_revision))
     });
-    steps.extend(sorted.into_iter().map(|(step, _)| step));
-    safety::skip_orphans(steps, live);
+    steps.extend(sorted_steps.into_iter().map(|(step, _)| step));
+
+    safety::skip_orphans(steps, live_objects);
 }
 
-/// Returns for each step the position of its topmost owner, and the number of owners up to there.
-fn places(steps: &[Step]) -> Vec<(usize, u32)> {
-    let by_uid: BTreeMap<&str, usize> = steps
+/// Where an object is in the tree formed by owner references.
+#[derive(Clone, Copy)]
+struct OwnerTreePosition {
+    /// The step index of the topmost owner in the plan, or of the object itself if there is none.
+    root_index: usize,
+    /// The length of the ownership chain above the object. An owner outside the plan counts as 1.
+    depth: u32,
+}
+
+/// Returns one position per step. An object with several owners is placed below the deepest one.
+fn compute_owner_tree_positions(steps: &[UndoStep]) -> Vec<OwnerTreePosition> {
+    let index_by_uid: BTreeMap<&str, usize> = steps
         .iter()
         .enumerate()
-        .filter_map(|(at, it)| Some((&*it.old.as_ref()?.uid, at)))
+        .filter_map(|(index, step)| Some((&*step.old_object.as_ref()?.uid, index)))
         .collect();
-    let owners = |at: usize| steps[at].old.iter().flat_map(|old| &old.owners);
-    let mut places: Vec<_> =
-        (0..steps.len()).map(|at| (at, owners(at).count().min(1) as u32)).collect();
-    for _ in 1..DEPTH_MAX {
-        let below = |at: usize| {
-            let above = owners(at).filter_map(|owner| Some(places[*by_uid.get(&*owner.uid)?]));
-            let deepest = above.max_by_key(|(root, depth)| (*depth, *root));
-            deepest.map_or(places[at], |(root, depth)| (root, depth + 1))
+    let owners_of =
+        |index: usize| steps[index].old_object.iter().flat_map(|old_object| &old_object.owners);
+    let mut positions: Vec<_> = (0..steps.len())
+        .map(|index| OwnerTreePosition {
+            root_index: index,
+            depth: owners_of(index).count().min(1) as u32,
+        })
+        .collect();
+
+    // Each round propagates the positions one level further down.
+    for _ in 1..OWNER_DEPTH_MAX {
+        let place_below_owners = |index: usize| {
+            let deepest_owner = owners_of(index)
+                .filter_map(|owner| Some(positions[*index_by_uid.get(&*owner.uid)?]))
+                .max_by_key(|position| (position.depth, position.root_index));
+            match deepest_owner {
+                Some(owner) => OwnerTreePosition { depth: owner.depth + 1, ..owner },
+                None => positions[index],
+            }
         };
-        places = (0..steps.len()).map(below).collect();
+        positions = (0..steps.len()).map(place_below_owners).collect();
     }
-    places
+    positions
 }
 
-/// Refuses a plan whose objects Kubernetes would delete again, or could not read.
-pub(super) async fn check(
-    cluster: &Cluster<'_>,
-    past: &Past,
-    steps: &[Step],
+/// Rejects a plan with objects that Kubernetes would delete again or could not read.
+pub(super) async fn check_plan(
+    cluster: &LiveCluster<'_>,
+    past_state: &Past,
+    steps: &[UndoStep],
     is_forced: bool,
 ) -> Result<(), Failure> {
-    check_holders(cluster, past, steps).await?;
+    check_containers_exist(cluster, past_state, steps).await?;
     check_new_kinds(steps)?;
-    let encryption = check_encryption(cluster, steps).await;
-    for checked in [check_controllers(steps), check_order(steps), encryption] {
-        match checked {
-            Err(why) if is_forced => print_error(&format!("ignored with --force: {}", why.message)),
-            checked => checked?,
+
+    // `--force` turns the remaining checks into warnings.
+    let encryption_result = check_encryption(cluster, steps).await;
+    for result in [check_controller_conflicts(steps), check_owners_known(steps), encryption_result]
+    {
+        match result {
+            Err(error) if is_forced => {
+                print_error(&format!("ignored with --force: {}", error.message))
+            }
+            result => result?,
         }
     }
     Ok(())
 }
 
-/// Refuses objects whose namespace or definition is gone, and does not return.
-async fn check_holders(cluster: &Cluster<'_>, past: &Past, steps: &[Step]) -> Result<(), Failure> {
-    let was_going = |step: &&Step| step.old.as_ref().is_some_and(|old| old.is_deleted);
-    let is_holder = |step: &&Step| is_below(step, NAMESPACES) || is_below(step, DEFINITIONS);
-    if let Some(step) = steps.iter().filter(is_holder).find(was_going) {
+/// Rejects objects whose namespace or CRD is deleted and is not restored by the plan.
+async fn check_containers_exist(
+    cluster: &LiveCluster<'_>,
+    past_state: &Past,
+    steps: &[UndoStep],
+) -> Result<(), Failure> {
+    let was_terminating = |step: &&UndoStep| {
+        step.old_object.as_ref().is_some_and(|old_object| old_object.is_terminating)
+    };
+    let is_container = |step: &&UndoStep| {
+        has_key_prefix(step, NAMESPACES_PREFIX) || has_key_prefix(step, CRD_PREFIX)
+    };
+    if let Some(step) = steps.iter().filter(is_container).find(was_terminating) {
         let key = show_key(&step.kv.key);
-        let why = format!(
+        let message = format!(
             "{key} was already being deleted at that time: choose an earlier point in time"
         );
-        return Err(Failure::error(why));
+        return Err(Failure::error(message));
     }
-    let put = steps.iter().filter(|step| step.action.puts());
-    let olds = put.clone().filter_map(|step| step.old.as_ref());
-    let mut holders: BTreeSet<&[u8]> = olds.flat_map(Metadata::holders).collect();
-    put.for_each(|step| _ = holders.remove(&*step.kv.key));
-    for key in holders {
+
+    let put_steps = steps.iter().filter(|step| step.action.is_put());
+    let old_objects = put_steps.clone().filter_map(|step| step.old_object.as_ref());
+    let mut container_keys: BTreeSet<&[u8]> =
+        old_objects.flat_map(ObjectMetadata::container_keys).collect();
+    for step in put_steps {
+        container_keys.remove(&*step.kv.key);
+    }
+
+    for key in container_keys {
         let is_missing = match cluster.get(key).await? {
-            Some(live) => Metadata::of(key, &live.value).is_some_and(|it| it.is_deleted),
-            None => !past.read(&Selector::of_key(key, false)).map_err(super::failure)?.is_empty(),
+            Some(live_kv) => ObjectMetadata::decode(key, &live_kv.value)
+                .is_some_and(|object| object.is_terminating),
+            None => !past_state
+                .read(&Selector::of_key(key, false))
+                .map_err(super::to_failure)?
+                .is_empty(),
         };
         if is_missing {
             let key = show_key(key);
             return Err(Failure::error(format!(
                 "{key} is still being deleted or is gone, but objects in the plan depend \
-                 on it: {RETAIN_FIRST}. When it is gone, create it or add --match {key}"
+                 on it: {RETAIN_VOLUMES_HINT}. When it is gone, create it or add --match {key}"
             )));
         }
     }
     Ok(())
 }
 
-/// Refuses a plan that controllers would work against. They finish a deletion that they have begun,
-/// and keep the dependents of an object that is overwritten with one of another UID.
-fn check_controllers(steps: &[Step]) -> Result<(), Failure> {
+/// Rejects a plan that controllers would work against. They complete any deletion in progress,
+/// and keep the dependents of an object that is overwritten by one with a different UID.
+fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), Failure> {
     for step in steps {
-        let (Some(old), Some(live)) = (&step.old, &step.live) else { continue };
+        let (Some(old_object), Some(live_object)) = (&step.old_object, &step.live_object) else {
+            continue;
+        };
         let key = show_key(&step.kv.key);
-        if live.is_deleted && !old.is_deleted && !old.has_controller {
+        if live_object.is_terminating && !old_object.is_terminating && !old_object.has_controller {
             return Err(Failure::error(format!(
-                "{key} is still being deleted: {RETAIN_FIRST}. Then wait until it is gone. To \
-                 cancel the deletion instead, stop kube-controller-manager on all hosts and any \
+                "{key} is still being deleted: {RETAIN_VOLUMES_HINT}. Then wait until it is gone. \
+                 To cancel the deletion instead, stop kube-controller-manager on all hosts and any \
                  operator of these objects, and pass --changed --force"
             )));
         }
-        if step.action == Action::Overwrite
-            && !live.is_opaque
-            && live.uid != old.uid
+
+        if step.action == UndoAction::Overwrite
+            && !live_object.is_opaque
+            && live_object.uid != old_object.uid
             && !is_leaf(step)
         {
             return Err(Failure::error(format!(
@@ -175,23 +234,28 @@ fn check_controllers(steps: &[Step]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the objects that are put back.
-fn missing_objects(steps: &[Step]) -> impl Iterator<Item = (&Step, &Metadata)> {
-    let missing = steps.iter().filter(|step| step.action == Action::PutBack);
-    missing.filter_map(|step| Some((step, step.old.as_ref()?)))
+/// Returns the objects that are missing from the cluster and will be restored.
+fn missing_objects(steps: &[UndoStep]) -> impl Iterator<Item = (&UndoStep, &ObjectMetadata)> {
+    let put_back_steps = steps.iter().filter(|step| step.action == UndoAction::PutBack);
+    put_back_steps.filter_map(|step| Some((step, step.old_object.as_ref()?)))
 }
 
-/// Refuses a custom resource of which the garbage collector may see a dependent first, because it
-/// learns of a kind up to 30 seconds after its definition. The deletion would run finalizers.
-fn check_new_kinds(steps: &[Step]) -> Result<(), Failure> {
-    let references = missing_objects(steps).flat_map(|(_, old)| &old.owners);
-    let owners: BTreeSet<_> = references.map(|owner| &owner.uid).collect();
-    let definition = missing_objects(steps).find(|(step, _)| is_below(step, DEFINITIONS));
-    let endangered = missing_objects(steps).find(|(_, old)| {
-        old.definition.is_some() && !old.owners.is_empty() && owners.contains(&old.uid)
+/// Rejects a custom resource whose dependent the garbage collector might see first, because it
+/// discovers a kind up to 30 seconds after its CRD. The resulting deletion would run finalizers.
+fn check_new_kinds(steps: &[UndoStep]) -> Result<(), Failure> {
+    let references = missing_objects(steps).flat_map(|(_, old_object)| &old_object.owners);
+    let owner_uids: BTreeSet<_> = references.map(|owner| &owner.uid).collect();
+    let definition = missing_objects(steps).find(|(step, _)| has_key_prefix(step, CRD_PREFIX));
+    let endangered_object = missing_objects(steps).find(|(_, old_object)| {
+        old_object.definition.is_some()
+            && !old_object.owners.is_empty()
+            && owner_uids.contains(&old_object.uid)
     });
 
-    let (Some((definition, _)), Some((step, _))) = (definition, endangered) else { return Ok(()) };
+    let Some((definition, _)) = definition else { return Ok(()) };
+    let Some((step, _)) = endangered_object else {
+        return Ok(());
+    };
     Err(Failure::error(format!(
         "the garbage collector could delete {} again, because its kind is new: first undo only \
          the definitions, such as {}, then restart kube-controller-manager and repeat this command",
@@ -200,10 +264,11 @@ fn check_new_kinds(steps: &[Step]) -> Result<(), Failure> {
     )))
 }
 
-/// Refuses objects that cannot be ordered, because their owners are unknown.
-fn check_order(steps: &[Step]) -> Result<(), Failure> {
-    let unordered = missing_objects(steps).find(|(step, old)| old.is_opaque && !is_leaf(step));
-    let Some((step, _)) = unordered else { return Ok(()) };
+/// Rejects objects that cannot be ordered because their owners are unknown.
+fn check_owners_known(steps: &[UndoStep]) -> Result<(), Failure> {
+    let opaque_object =
+        missing_objects(steps).find(|(step, old_object)| old_object.is_opaque && !is_leaf(step));
+    let Some((step, _)) = opaque_object else { return Ok(()) };
     Err(Failure::error(format!(
         "the garbage collector could delete {} again, because it is encrypted: stop \
          kube-controller-manager on all hosts, run this command with --force, and start it again",
@@ -211,33 +276,38 @@ fn check_order(steps: &[Step]) -> Result<(), Failure> {
     )))
 }
 
-/// Returns the first `count` parts of a text, each with the separator behind it.
-fn head(bytes: &[u8], separator: u8, count: usize) -> &[u8] {
+/// Returns up to `count` leading segments of `bytes`, each including its trailing separator.
+fn leading_segments(bytes: &[u8], separator: u8, count: usize) -> &[u8] {
     let parts = bytes.split_inclusive(|byte| *byte == separator).take(count);
-    &bytes[..parts.filter(|part| part.ends_with(&[separator])).map(<[u8]>::len).sum()]
+    let prefix_len = parts.filter(|part| part.ends_with(&[separator])).map(<[u8]>::len).sum();
+    &bytes[..prefix_len]
 }
 
-/// Refuses values that kube-apiserver has encrypted with a key that no live value of their
+/// Rejects values that kube-apiserver has encrypted with a key that no live value of their
 /// resource uses. One such Secret makes every list of Secrets fail.
-async fn check_encryption(cluster: &Cluster<'_>, steps: &[Step]) -> Result<(), Failure> {
-    let put = steps.iter().filter(|step| step.action.puts());
-    let encrypted = put.filter(|step| step.kv.value.starts_with(b"k8s:enc:"));
-    // Such as `/registry/secrets/` and `k8s:enc:aescbc:v1:key1:`.
-    let needed: BTreeSet<_> =
-        encrypted.map(|it| (head(&it.kv.key, b'/', 3), head(&it.kv.value, b':', 5))).collect();
-    for (resource, key) in needed {
+async fn check_encryption(cluster: &LiveCluster<'_>, steps: &[UndoStep]) -> Result<(), Failure> {
+    let put_steps = steps.iter().filter(|step| step.action.is_put());
+    let encrypted_steps = put_steps.filter(|step| step.kv.value.starts_with(b"k8s:enc:"));
+    // Pairs such as `/registry/secrets/` and `k8s:enc:aescbc:v1:key1:`.
+    let required_keys: BTreeSet<_> = encrypted_steps
+        .map(|step| {
+            (leading_segments(&step.kv.key, b'/', 3), leading_segments(&step.kv.value, b':', 5))
+        })
+        .collect();
+
+    for (resource, key_header) in required_keys {
         let mut is_used = false;
         cluster
             .scan(&Selector::of_key(resource, true), |kv| {
-                is_used = kv.value.starts_with(key);
+                is_used = kv.value.starts_with(key_header);
                 !is_used
             })
             .await?;
         if !is_used {
             let resource = show_key(resource);
-            let key = show_key(key);
+            let key_header = show_key(key_header);
             return Err(Failure::error(format!(
-                "values under {resource} are encrypted as {key}, which no live value uses: \
+                "values under {resource} are encrypted as {key_header}, which no live value uses: \
                  check that kube-apiserver still has that key, then pass --force"
             )));
         }
@@ -253,7 +323,7 @@ mod tests {
     use super::*;
 
     /// Returns the step for a missing object, whose UID is its path below `/registry/`.
-    fn missing(path: &str, owner: Option<&str>) -> Step {
+    fn put_back_step(path: &str, owner: Option<&str>) -> UndoStep {
         let owners = Vec::from_iter(owner.map(|uid| json!({"uid": uid, "controller": true})));
         let value = json!({"metadata": {"uid": path, "ownerReferences": owners}}).to_string();
         let value =
@@ -263,30 +333,31 @@ mod tests {
             value: value.into(),
             ..KeyValue::default()
         };
-        Step::new(Action::PutBack, kv, None)
+        UndoStep::new(UndoAction::PutBack, kv, None)
     }
 
-    fn shop() -> Vec<Step> {
+    fn shop_namespace_steps() -> Vec<UndoStep> {
         vec![
-            missing("namespaces/shop", None),
-            missing("secrets/shop/db", None),
-            missing("pods/shop/p", Some("replicasets/shop/r")),
-            missing("deployments/shop/d", None),
-            missing("configmaps/shop/c", None),
-            missing("replicasets/shop/r", Some("deployments/shop/d")),
+            put_back_step("namespaces/shop", None),
+            put_back_step("secrets/shop/db", None),
+            put_back_step("pods/shop/p", Some("replicasets/shop/r")),
+            put_back_step("deployments/shop/d", None),
+            put_back_step("configmaps/shop/c", None),
+            put_back_step("replicasets/shop/r", Some("deployments/shop/d")),
         ]
     }
 
-    fn arranged(mut steps: Vec<Step>) -> Vec<String> {
-        arrange(&mut steps, &LiveObjects::default());
-        let line =
-            |it: &Step| format!("{} {:?} {}", it.stage, it.action, show_key(&it.kv.key[10..]));
-        steps.iter().map(line).collect()
+    fn arrange_and_format(mut steps: Vec<UndoStep>) -> Vec<String> {
+        arrange_steps(&mut steps, &LiveObjects::default());
+        let format_step = |step: &UndoStep| {
+            format!("{} {:?} {}", step.stage, step.action, show_key(&step.kv.key[10..]))
+        };
+        steps.iter().map(format_step).collect()
     }
 
     #[test]
-    fn owners_return_a_stage_before_the_dependents_of_their_dependents_and_the_namespace_last() {
-        let wanted = [
+    fn arrange_steps_restores_owners_first_and_namespace_last() {
+        let expected_plan = [
             "1 PutBack deployments/shop/d",
             "1 PutBack replicasets/shop/r",
             "1 PutBack configmaps/shop/c",
@@ -294,37 +365,62 @@ mod tests {
             "17 PutBack secrets/shop/db",
             "18 PutBack namespaces/shop",
         ];
-        assert_eq!(arranged(shop()), wanted);
-        assert_eq!(arranged(shop().split_off(1))[3], "2 SkipControlled pods/shop/p");
+        assert_eq!(arrange_and_format(shop_namespace_steps()), expected_plan);
     }
 
     #[test]
-    fn dependents_of_an_owner_that_was_created_anew_are_skipped() {
-        let mut steps = shop();
-        (steps[3].action, steps[3].live) = (Action::SkipChanged, missing("other/a", None).old);
-        assert_eq!(arranged(steps).iter().filter(|line| line.contains("SkipOrphan")).count(), 2);
+    fn arrange_steps_skips_controlled_pod_in_existing_namespace() {
+        let steps_without_namespace = shop_namespace_steps().split_off(1);
+        assert_eq!(arrange_and_format(steps_without_namespace)[3], "2 SkipControlled pods/shop/p");
     }
 
     #[test]
-    fn a_circle_of_owners_ends() {
-        let steps = vec![missing("a/n/a", Some("a/n/b")), missing("a/n/b", Some("a/n/a"))];
-        assert_eq!(arranged(steps).len(), 2);
+    fn arrange_steps_skips_dependents_of_recreated_owner() {
+        let mut steps = shop_namespace_steps();
+        steps[3].action = UndoAction::SkipChanged;
+        steps[3].live_object = put_back_step("other/a", None).old_object;
+
+        assert_eq!(
+            arrange_and_format(steps).iter().filter(|line| line.contains("SkipOrphan")).count(),
+            2
+        );
     }
 
     #[test]
-    fn deletions_under_way_and_orders_that_cannot_be_safe_are_refused() {
-        let mut steps = shop();
-        assert!(check_controllers(&steps).and(check_order(&steps)).is_ok());
-        (steps[0].action, steps[0].live) = (Action::Overwrite, missing("other/a", None).old);
-        assert!(check_controllers(&steps).is_ok());
-        (steps[3].action, steps[3].live) = (Action::Overwrite, missing("other/a", None).old);
-        assert!(check_controllers(&steps).unwrap_err().message.contains("d was recreated"));
-        steps[0].live = Some(Metadata { is_deleted: true, ..Metadata::of_key(b"") });
-        assert!(check_controllers(&steps).unwrap_err().message.contains("still being deleted"));
-        steps.push(missing("a.io/parts/shop/m", Some("deployments/shop/d")));
-        steps.push(missing("jobs/shop/j", Some("a.io/parts/shop/m")));
+    fn arrange_steps_terminates_on_owner_reference_cycle() {
+        let steps =
+            vec![put_back_step("a/n/a", Some("a/n/b")), put_back_step("a/n/b", Some("a/n/a"))];
+        assert_eq!(arrange_and_format(steps).len(), 2);
+    }
+
+    #[test]
+    fn undo_checks_reject_recreated_owner_pending_deletion_and_new_crd_owner() {
+        let mut steps = shop_namespace_steps();
+        assert!(check_controller_conflicts(&steps).and(check_owners_known(&steps)).is_ok());
+
+        // A recreated namespace may be overwritten, but a recreated Deployment may not.
+        steps[0].action = UndoAction::Overwrite;
+        steps[0].live_object = put_back_step("other/a", None).old_object;
+        assert!(check_controller_conflicts(&steps).is_ok());
+        steps[3].action = UndoAction::Overwrite;
+        steps[3].live_object = put_back_step("other/a", None).old_object;
+        assert!(
+            check_controller_conflicts(&steps).unwrap_err().message.contains("d was recreated")
+        );
+
+        // A namespace that is still terminating is rejected.
+        steps[0].live_object =
+            Some(ObjectMetadata { is_terminating: true, ..ObjectMetadata::from_key(b"") });
+        assert!(
+            check_controller_conflicts(&steps).unwrap_err().message.contains("still being deleted")
+        );
+
+        // A custom resource with an owner and a dependent is rejected if its CRD is restored too.
+        steps.push(put_back_step("a.io/parts/shop/m", Some("deployments/shop/d")));
+        steps.push(put_back_step("jobs/shop/j", Some("a.io/parts/shop/m")));
         assert!(check_new_kinds(&steps).is_ok());
-        steps.push(missing("apiextensions.k8s.io/customresourcedefinitions/parts.a.io", None));
+        steps
+            .push(put_back_step("apiextensions.k8s.io/customresourcedefinitions/parts.a.io", None));
         assert!(check_new_kinds(&steps).unwrap_err().message.contains("a.io/parts/shop/m"));
     }
 }

@@ -1,50 +1,50 @@
-//! What an undo has to know about an object of Kubernetes.
+//! Extracts the metadata of a Kubernetes object that is needed to plan an undo.
 
 use mainstay_kube_objects::Object;
 use serde_json::Value;
 
-use super::kinds::{Class, Kind};
+use super::kinds::{ResourceKind, RiskClass};
 
 /// The default of kube-apiserver's `--etcd-prefix`.
-pub(super) const REGISTRY: &[u8] = b"/registry/";
-pub(super) const NAMESPACES: &str = "/registry/namespaces/";
-pub(super) const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
+pub(super) const REGISTRY_PREFIX: &[u8] = b"/registry/";
+pub(super) const NAMESPACES_PREFIX: &str = "/registry/namespaces/";
+pub(super) const CRD_PREFIX: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
-/// A reference to an object's owner.
+/// An entry of `metadata.ownerReferences`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Owner {
+pub(super) struct OwnerReference {
     pub(super) uid: String,
     pub(super) name: String,
     pub(super) kind: String,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Metadata {
-    /// Whether the value is encrypted, damaged, or stored under another `--etcd-prefix`. Only the
-    /// fields that come from the key are known then.
+pub(super) struct ObjectMetadata {
+    /// Whether the value is encrypted, damaged, or stored under another `--etcd-prefix`. If so,
+    /// only the fields derived from the key are known.
     pub(super) is_opaque: bool,
-    /// Its directory below `/registry/`, such as `pods` or `example.org/carts`.
+    /// The directory below `/registry/`, such as `pods` or `example.org/carts`.
     pub(super) resource: String,
-    pub(super) kind: &'static Kind,
+    pub(super) kind: &'static ResourceKind,
     pub(super) name: String,
-    /// The key of its namespace.
+    /// The etcd key of the object's namespace, or `None` if it is cluster-scoped.
     pub(super) namespace: Option<Vec<u8>>,
-    /// The key of its CustomResourceDefinition, if its resource is named with a group.
+    /// The etcd key of the CustomResourceDefinition, if the resource name includes an API group.
     pub(super) definition: Option<Vec<u8>>,
     pub(super) uid: String,
-    pub(super) owners: Vec<Owner>,
+    pub(super) owners: Vec<OwnerReference>,
     pub(super) has_controller: bool,
     pub(super) has_finalizers: bool,
-    /// Whether its deletion has begun.
-    pub(super) is_deleted: bool,
+    /// Whether `metadata.deletionTimestamp` is set.
+    pub(super) is_terminating: bool,
 }
 
-impl Metadata {
-    /// Returns `None` for a value that is no object of Kubernetes.
-    pub(super) fn of(key: &[u8], value: &[u8]) -> Option<Metadata> {
-        let object = fields(key, value);
+impl ObjectMetadata {
+    /// Decodes the metadata, or returns `None` if the value is not a Kubernetes object.
+    pub(super) fn decode(key: &[u8], value: &[u8]) -> Option<ObjectMetadata> {
+        let object = decode_fields(key, value);
         let metadata = &object["metadata"];
-        let is_in_registry = key.starts_with(REGISTRY);
+        let is_in_registry = key.starts_with(REGISTRY_PREFIX);
         let has_magic = value.starts_with(b"k8s\0") || value.starts_with(b"k8s:enc:");
         let has_uid = metadata["uid"].is_string() && (is_in_registry || object["kind"].is_string());
         let is_undecodable = is_in_registry
@@ -54,84 +54,92 @@ impl Metadata {
             return None;
         }
 
-        let known = Metadata::of_key(key);
-        let namespace = metadata["namespace"].as_str().filter(|name| !name.is_empty());
-        let namespace = namespace.map(|name| format!("{NAMESPACES}{name}").into_bytes());
+        // If the key and the value disagree, the object belongs to another `--etcd-prefix`.
+        let key_metadata = ObjectMetadata::from_key(key);
+        let namespace = metadata["namespace"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .map(|name| format!("{NAMESPACES_PREFIX}{name}").into_bytes());
         let has_other_name = metadata["name"].as_str().is_some_and(|name| {
-            !name.is_empty() && (name != known.name || namespace != known.namespace)
+            !name.is_empty() && (name != key_metadata.name || namespace != key_metadata.namespace)
         });
-        let has_other_group = known.definition.is_some() && object["apiVersion"] == "v1";
+        let has_other_group = key_metadata.definition.is_some() && object["apiVersion"] == "v1";
         let is_misplaced = has_other_name || has_other_group;
         if object.is_null() || !is_in_registry || is_misplaced {
-            return Some(known);
+            return Some(key_metadata);
         }
 
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let string_or_empty = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let owners = metadata["ownerReferences"].as_array().into_iter().flatten();
-        // A StatefulSet adopts such a pod even if it has no owner.
+        // A StatefulSet adopts a pod with this label even if the pod has no owner.
         let is_adopted = metadata["labels"]["statefulset.kubernetes.io/pod-name"].is_string();
-        Some(Metadata {
+        Some(ObjectMetadata {
             is_opaque: false,
-            kind: Kind::of(&known.resource, &object),
-            uid: text(&metadata["uid"]),
+            kind: ResourceKind::classify(&key_metadata.resource, &object),
+            uid: string_or_empty(&metadata["uid"]),
             has_controller: is_adopted || owners.clone().any(|owner| owner["controller"] == true),
             owners: owners
-                .map(|owner| Owner {
-                    uid: text(&owner["uid"]),
-                    name: text(&owner["name"]),
-                    kind: text(&owner["kind"]),
+                .map(|owner| OwnerReference {
+                    uid: string_or_empty(&owner["uid"]),
+                    name: string_or_empty(&owner["name"]),
+                    kind: string_or_empty(&owner["kind"]),
                 })
                 .collect(),
             has_finalizers: metadata["finalizers"][0].is_string(),
-            is_deleted: metadata["deletionTimestamp"].is_string(),
-            ..known
+            is_terminating: metadata["deletionTimestamp"].is_string(),
+            ..key_metadata
         })
     }
 
-    /// Returns what the key alone reveals.
-    pub(super) fn of_key(key: &[u8]) -> Metadata {
-        let path = String::from_utf8_lossy(key.strip_prefix(REGISTRY).unwrap_or_default());
+    /// Returns opaque metadata, with only the fields that can be derived from the key.
+    pub(super) fn from_key(key: &[u8]) -> ObjectMetadata {
+        let path = String::from_utf8_lossy(key.strip_prefix(REGISTRY_PREFIX).unwrap_or_default());
         let parts: Vec<&str> = path.split('/').collect();
         let definition = match parts[..] {
             [group, plural, ..] if group.contains('.') => {
-                Some(format!("{DEFINITIONS}{plural}.{group}").into_bytes())
+                Some(format!("{CRD_PREFIX}{plural}.{group}").into_bytes())
             }
             _ => None,
         };
-        let resource_parts =
-            if definition.is_some() || path.starts_with("services/") { 2 } else { 1 };
-        let (resource, rest) = parts.split_at(resource_parts);
-        let resource = resource.join("/");
 
-        Metadata {
+        let resource_part_count =
+            if definition.is_some() || path.starts_with("services/") { 2 } else { 1 };
+        let (resource_parts, name_parts) = parts.split_at(resource_part_count);
+        let resource = resource_parts.join("/");
+
+        ObjectMetadata {
             is_opaque: true,
-            kind: Kind::of(&resource, &Value::Null),
+            kind: ResourceKind::classify(&resource, &Value::Null),
             resource,
-            name: if let [_, name] = rest { (*name).to_owned() } else { rest.join("/") },
-            namespace: (rest.len() == 2).then(|| format!("{NAMESPACES}{}", rest[0]).into_bytes()),
+            name: if let [_, name] = name_parts {
+                (*name).to_owned()
+            } else {
+                name_parts.join("/")
+            },
+            namespace: (name_parts.len() == 2)
+                .then(|| format!("{NAMESPACES_PREFIX}{}", name_parts[0]).into_bytes()),
             definition,
             uid: String::new(),
             owners: Vec::new(),
             has_controller: false,
             has_finalizers: false,
-            is_deleted: false,
+            is_terminating: false,
         }
     }
 
     /// Returns whether changing or deleting the object can destroy something outside etcd.
     pub(super) fn is_external(&self) -> bool {
-        self.has_finalizers || matches!(self.kind.class, Class::External | Class::Observed)
+        self.has_finalizers || matches!(self.kind.class, RiskClass::External | RiskClass::Observed)
     }
 
-    /// Returns the keys of the namespace and the definition, whose deletion deletes the object.
-    pub(super) fn holders(&self) -> impl Iterator<Item = &[u8]> {
+    /// Returns the keys of the object's namespace and CRD. Deleting either deletes the object.
+    pub(super) fn container_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.namespace.iter().chain(&self.definition).map(Vec::as_slice)
     }
 }
 
-/// Returns the fields of an object, or null.
-pub(super) fn fields(key: &[u8], value: &[u8]) -> Value {
-    Some(Object::decode(key, value, 0).reveal(true).json())
-        .filter(Value::is_object)
-        .unwrap_or_default()
+/// Decodes an object to JSON without masking Secrets. Returns null for any other value.
+pub(super) fn decode_fields(key: &[u8], value: &[u8]) -> Value {
+    let json = Object::decode(key, value, 0).reveal(true).json();
+    if json.is_object() { json } else { Value::Null }
 }

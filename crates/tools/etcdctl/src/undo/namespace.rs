@@ -1,4 +1,4 @@
-//! Finds the revision to which `--namespace` returns if the user names none.
+//! Finds the revision that `--namespace` restores when the user does not specify one.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use mainstay_cli::archive::Undo;
 use mainstay_etcdutl::archive::{History, KeyChange, Selector, show_key};
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::metadata::{Metadata, NAMESPACES};
+use super::metadata::{NAMESPACES_PREFIX, ObjectMetadata};
 
-/// Deletions within this many milliseconds before a namespace's may be part of the same mistake.
-const RELATED_MILLIS: u64 = 10 * 60 * 1000;
+/// Deletions this shortly before the deletion of a namespace may be part of the same mistake.
+const RELATED_DELETION_WINDOW_MILLIS: u64 = 10 * 60 * 1000;
 /// How far to look for an earlier namespace of the same name, in milliseconds.
 const LOOKBACK_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
@@ -18,143 +18,163 @@ const LOOKBACK_MILLIS: u64 = 24 * 60 * 60 * 1000;
 struct Deletion {
     time: u64,
     /// The last revision at which the object was intact.
-    intact_at: i64,
+    intact_revision: i64,
     key: Bytes,
     uid: Option<String>,
 }
 
 impl Deletion {
-    /// Ignores objects with a lease or an owner, which are deleted routinely.
-    fn of(change: &KeyChange<'_>) -> Option<Deletion> {
+    /// Returns the deletion that `change` starts, if any. Ignores objects with a lease or an
+    /// owner, which are deleted routinely.
+    fn from_change(change: &KeyChange<'_>) -> Option<Deletion> {
         let KeyValue { key, value, lease, .. } = change.previous;
-        let is_namespace = key.starts_with(NAMESPACES.as_bytes());
-        let is_deleted = |object: Metadata| object.is_deleted || is_namespace && object.is_opaque;
+        let is_namespace = key.starts_with(NAMESPACES_PREFIX.as_bytes());
+        let is_terminating =
+            |object: ObjectMetadata| object.is_terminating || (is_namespace && object.is_opaque);
         if *lease != 0
-            || change.value.is_some_and(|new| !Metadata::of(key, new).is_some_and(is_deleted))
+            || change.value.is_some_and(|new_value| {
+                !ObjectMetadata::decode(key, new_value).is_some_and(is_terminating)
+            })
         {
             return None;
         }
 
-        let old = Metadata::of(key, value).unwrap_or_else(|| Metadata::of_key(key));
-        (!old.is_deleted && (is_namespace || old.owners.is_empty())).then(|| Deletion {
-            time: change.time,
-            intact_at: change.revision - 1,
-            key: Bytes::copy_from_slice(key),
-            uid: (!old.is_opaque).then_some(old.uid),
+        let old_object =
+            ObjectMetadata::decode(key, value).unwrap_or_else(|| ObjectMetadata::from_key(key));
+        (!old_object.is_terminating && (is_namespace || old_object.owners.is_empty())).then(|| {
+            Deletion {
+                time: change.time,
+                intact_revision: change.revision - 1,
+                key: Bytes::copy_from_slice(key),
+                uid: (!old_object.is_opaque).then_some(old_object.uid),
+            }
         })
     }
 }
 
 /// The last deletion of a namespace, and the deletions that preceded it.
-pub(super) struct Deletions {
-    last: Deletion,
-    /// Oldest first.
-    earlier: Vec<Deletion>,
+pub(super) struct NamespaceDeletions {
+    last_deletion: Deletion,
+    /// Sorted by revision, oldest first.
+    earlier_deletions: Vec<Deletion>,
 }
 
-impl Deletions {
+impl NamespaceDeletions {
     /// Searches the archive, which must reach `revision`. Returns `None` for a snapshot file.
     pub(super) fn find(
         args: &Undo,
         selector: &Selector,
-        key: &[u8],
+        namespace_key: &[u8],
         revision: i64,
-    ) -> anyhow::Result<Option<Deletions>> {
+    ) -> anyhow::Result<Option<NamespaceDeletions>> {
         let Some(mut history) = History::open(&args.source, &args.scratch, revision)? else {
             return Ok(None);
         };
 
-        let mut all: Vec<Deletion> = Vec::new();
-        let mut last = None;
+        // Walk back through the archive until the lookback window before the namespace's last
+        // deletion is covered, or the archive is exhausted.
+        let mut deletions: Vec<Deletion> = Vec::new();
+        let mut last_index = None;
         loop {
-            let period = history.visit_older(selector, |change| all.extend(Deletion::of(&change)));
-            let start = match (period, last) {
+            let period = history
+                .visit_older(selector, |change| deletions.extend(Deletion::from_change(&change)));
+            let period_start = match (period, last_index) {
                 (Err(error), Some(index)) => {
-                    let Deletion { intact_at, .. } = all[index];
+                    let Deletion { intact_revision, .. } = deletions[index];
                     anyhow::bail!(
                         "cannot check for earlier deletions: {error:#}. Pass --to-revision \
-                         {intact_at} for the state before the namespace's last deletion"
+                         {intact_revision} for the state before the namespace's last deletion"
                     );
                 }
                 (period, _) => period?,
             };
 
-            all.sort_by_key(|deletion| deletion.intact_at);
-            last = all.iter().rposition(|deletion| deletion.key == key);
-            let needed_from = last.map(|index| all[index].time.saturating_sub(LOOKBACK_MILLIS));
-            if start.is_none() || start <= needed_from {
+            deletions.sort_by_key(|deletion| deletion.intact_revision);
+            last_index = deletions.iter().rposition(|deletion| deletion.key == namespace_key);
+            let lookback_start =
+                last_index.map(|index| deletions[index].time.saturating_sub(LOOKBACK_MILLIS));
+            if period_start.is_none() || period_start <= lookback_start {
                 break;
             }
         }
 
-        let Some(index) = last else {
+        let Some(index) = last_index else {
             anyhow::bail!(
                 "the archive has no deletion of {}: pass --to-time or --to-revision",
-                show_key(key)
+                show_key(namespace_key)
             );
         };
-        let last = all.remove(index);
-        all.retain(|deletion| {
-            deletion.intact_at < last.intact_at
-                && last.time.saturating_sub(deletion.time) <= LOOKBACK_MILLIS
+
+        let last_deletion = deletions.remove(index);
+        deletions.retain(|deletion| {
+            deletion.intact_revision < last_deletion.intact_revision
+                && last_deletion.time.saturating_sub(deletion.time) <= LOOKBACK_MILLIS
         });
-        Ok(Some(Deletions { last, earlier: all }))
+        Ok(Some(NamespaceDeletions { last_deletion, earlier_deletions: deletions }))
     }
 
     /// Returns the revision just before the namespace's last deletion.
-    pub(super) fn revision(&self) -> i64 {
-        self.last.intact_at
+    pub(super) fn target_revision(&self) -> i64 {
+        self.last_deletion.intact_revision
     }
 
-    /// Returns why that revision, at which the keys were `state`, may not be what the user means.
-    pub(super) fn doubt(&self, state: &[KeyValue]) -> Option<String> {
+    /// Returns a message if the user may have meant a revision earlier than the target revision.
+    /// `target_kvs` holds the selected keys at the target revision.
+    pub(super) fn describe_ambiguity(&self, target_kvs: &[KeyValue]) -> Option<String> {
         // Objects that an earlier undo has put back are not lost.
-        let objects = state.iter().filter_map(|kv| Metadata::of(&kv.key, &kv.value));
-        let alive: BTreeSet<_> =
-            objects.filter(|object| !object.is_deleted).map(|object| object.uid).collect();
-        let is_lost =
-            |deletion: &&Deletion| deletion.uid.as_ref().is_none_or(|uid| !alive.contains(uid));
-        let lost: Vec<_> = self.earlier.iter().filter(is_lost).collect();
-        let is_empty = state.iter().all(is_automatic);
+        let objects = target_kvs.iter().filter_map(|kv| ObjectMetadata::decode(&kv.key, &kv.value));
+        let existing_uids: BTreeSet<_> =
+            objects.filter(|object| !object.is_terminating).map(|object| object.uid).collect();
+        let is_lost = |deletion: &&Deletion| {
+            deletion.uid.as_ref().is_none_or(|uid| !existing_uids.contains(uid))
+        };
+        let lost_objects: Vec<_> = self.earlier_deletions.iter().filter(is_lost).collect();
+        let is_empty = target_kvs.iter().all(exists_in_unused_namespace);
 
-        // Each mistake is offered with the deletions that led up to it.
-        let mut mistakes: Vec<_> =
-            lost.iter().copied().filter(|deletion| deletion.key == self.last.key).collect();
-        mistakes.extend(lost.last().filter(|_| is_empty && mistakes.is_empty()));
-        mistakes.push(&self.last);
+        // Suggest the revision before each possible mistake, and the revision before the related
+        // deletions that led up to it.
+        let mut mistakes: Vec<_> = lost_objects
+            .iter()
+            .copied()
+            .filter(|deletion| deletion.key == self.last_deletion.key)
+            .collect();
+        if is_empty && mistakes.is_empty() {
+            mistakes.extend(lost_objects.last());
+        }
+        mistakes.push(&self.last_deletion);
+
         let mut choices = mistakes.clone();
         for mistake in mistakes {
-            choices.extend(
-                lost.iter()
-                    .find(|deletion| mistake.time.saturating_sub(deletion.time) <= RELATED_MILLIS),
-            );
+            choices.extend(lost_objects.iter().find(|deletion| {
+                mistake.time.saturating_sub(deletion.time) <= RELATED_DELETION_WINDOW_MILLIS
+            }));
         }
-        choices.sort_by_key(|deletion| deletion.intact_at);
-        choices.dedup_by_key(|deletion| deletion.intact_at);
+        choices.sort_by_key(|deletion| deletion.intact_revision);
+        choices.dedup_by_key(|deletion| deletion.intact_revision);
         if choices.len() == 1 && !is_empty {
             return None;
         }
 
         let problem = if is_empty { "was already empty" } else { "had already lost objects" };
-        let offer = |deletion: &&Deletion| {
+        let format_choice = |deletion: &&Deletion| {
             format!(
                 "--to-revision {} (before {} was deleted)",
-                deletion.intact_at,
+                deletion.intact_revision,
                 show_key(&deletion.key)
             )
         };
-        let offers: Vec<_> = choices.iter().map(offer).collect();
+        let suggestions: Vec<_> = choices.iter().map(format_choice).collect();
         Some(format!(
             "the namespace {problem} when it was last deleted: pass {}, or find another revision \
              with archive changes",
-            offers.join(" or ")
+            suggestions.join(" or ")
         ))
     }
 }
 
-/// Returns whether even an unused namespace has such a key.
-fn is_automatic(kv: &KeyValue) -> bool {
-    let object = Metadata::of_key(&kv.key);
+/// Returns whether the key can exist even in a namespace where the user has created nothing.
+fn exists_in_unused_namespace(kv: &KeyValue) -> bool {
+    let object = ObjectMetadata::from_key(&kv.key);
     kv.lease != 0
         || object.namespace.is_none()
         || matches!(
@@ -168,27 +188,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubt_offers_revision_before_related_deletions() {
-        let deletion = |minute: u32, path: &str| Deletion {
+    fn namespace_undo_suggests_revision_before_related_deletions() {
+        let deletion_at = |minute: u32, path: &str| Deletion {
             time: u64::from(minute) * 60_000,
-            intact_at: minute.into(),
+            intact_revision: minute.into(),
             key: format!("/registry/{path}").into(),
             uid: Some(minute.to_string()),
         };
-        let doubt = |minute, path, state: &[KeyValue]| {
-            let earlier = vec![deletion(minute, path)];
-            Deletions { last: deletion(100, "namespaces/shop"), earlier }.doubt(state)
+        let describe_ambiguity = |minute, path, target_kvs: &[KeyValue]| {
+            let earlier_deletions = vec![deletion_at(minute, path)];
+            NamespaceDeletions {
+                last_deletion: deletion_at(100, "namespaces/shop"),
+                earlier_deletions,
+            }
+            .describe_ambiguity(target_kvs)
         };
-        let state = [KeyValue {
+        let target_kvs = [KeyValue {
             key: "/registry/secrets/shop/restored".into(),
             value: r#"{"metadata":{"uid":"98"}}"#.into(),
             ..KeyValue::default()
         }];
 
-        assert_eq!(doubt(5, "secrets/shop/old", &state), None);
-        assert_eq!(doubt(98, "secrets/shop/restored", &state), None);
-        assert!(doubt(99, "secrets/shop/db", &state).unwrap().contains("pass --to-revision 99 "));
-        assert!(doubt(5, "namespaces/shop", &state).unwrap().contains("pass --to-revision 5 "));
-        assert!(doubt(5, "secrets/shop/old", &[]).unwrap().contains("pass --to-revision 5 "));
+        assert_eq!(describe_ambiguity(5, "secrets/shop/old", &target_kvs), None);
+        assert_eq!(describe_ambiguity(98, "secrets/shop/restored", &target_kvs), None);
+        assert!(
+            describe_ambiguity(99, "secrets/shop/db", &target_kvs)
+                .unwrap()
+                .contains("pass --to-revision 99 ")
+        );
+        assert!(
+            describe_ambiguity(5, "namespaces/shop", &target_kvs)
+                .unwrap()
+                .contains("pass --to-revision 5 ")
+        );
+        assert!(
+            describe_ambiguity(5, "secrets/shop/old", &[])
+                .unwrap()
+                .contains("pass --to-revision 5 ")
+        );
     }
 }

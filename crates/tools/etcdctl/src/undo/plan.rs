@@ -1,4 +1,4 @@
-//! What an undo does with each key that differs from the past.
+//! Decides what an undo does with each key that differs between the archive and the cluster.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,12 @@ use mainstay_cli::archive::Undo;
 use mainstay_proto::mvccpb::KeyValue;
 use tonic::Status;
 
-use super::kinds::Class;
-use super::metadata::Metadata;
+use super::kinds::RiskClass;
+use super::metadata::ObjectMetadata;
 
+/// What happens to a key. `is_write` and `is_put` rely on the order of the first three variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Action {
+pub(super) enum UndoAction {
     PutBack,
     Overwrite,
     Delete,
@@ -35,130 +36,138 @@ pub(super) enum Action {
     Conflict,
     /// The user may not write the key, or its transaction is too large.
     Refused,
-    /// The key was written, and is gone.
+    /// The key was restored, but has since been deleted again.
     DeletedAgain,
 }
 
-impl Action {
-    pub(super) fn words(self) -> &'static str {
+impl UndoAction {
+    pub(super) fn label(self) -> &'static str {
         match self {
-            Action::PutBack => "put back",
-            Action::Overwrite => "overwrite",
-            Action::Delete => "delete",
-            Action::SkipLease => "skip, has a lease",
-            Action::SkipChanged => "skip, needs --changed",
-            Action::SkipCreated => "skip, needs --created",
-            Action::SkipDeleted => "skip, was being deleted",
-            Action::SkipControlled => "skip, its controller creates it",
-            Action::SkipOrphan => "skip, its owner is not restored",
-            Action::SkipOwnerMissing => "skip, its owner was not found",
-            Action::SkipExternal => "skip, has effects outside etcd",
-            Action::SkipDependents => "skip, its dependents would be deleted",
-            Action::SkipClaims => "skip, a volume claim could be deleted",
-            Action::SkipUnfinished => "skip, would run again",
-            Action::SkipExpiring => "skip, would expire again",
-            Action::SkipUnknown => "skip, cannot be checked",
-            Action::Conflict => "conflict, changed just now",
-            Action::Refused => "rejected by the cluster",
-            Action::DeletedAgain => "deleted again",
+            UndoAction::PutBack => "put back",
+            UndoAction::Overwrite => "overwrite",
+            UndoAction::Delete => "delete",
+            UndoAction::SkipLease => "skip, has a lease",
+            UndoAction::SkipChanged => "skip, needs --changed",
+            UndoAction::SkipCreated => "skip, needs --created",
+            UndoAction::SkipDeleted => "skip, was being deleted",
+            UndoAction::SkipControlled => "skip, its controller creates it",
+            UndoAction::SkipOrphan => "skip, its owner is not restored",
+            UndoAction::SkipOwnerMissing => "skip, its owner was not found",
+            UndoAction::SkipExternal => "skip, has effects outside etcd",
+            UndoAction::SkipDependents => "skip, its dependents would be deleted",
+            UndoAction::SkipClaims => "skip, a volume claim could be deleted",
+            UndoAction::SkipUnfinished => "skip, would run again",
+            UndoAction::SkipExpiring => "skip, would expire again",
+            UndoAction::SkipUnknown => "skip, cannot be checked",
+            UndoAction::Conflict => "conflict, changed just now",
+            UndoAction::Refused => "rejected by the cluster",
+            UndoAction::DeletedAgain => "deleted again",
         }
     }
 
-    pub(super) fn writes(self) -> bool {
-        self <= Action::Delete
+    pub(super) fn is_write(self) -> bool {
+        self <= UndoAction::Delete
     }
 
-    pub(super) fn puts(self) -> bool {
-        self <= Action::Overwrite
+    pub(super) fn is_put(self) -> bool {
+        self <= UndoAction::Overwrite
     }
 }
 
-pub(super) struct Step {
-    pub(super) action: Action,
-    /// The key as it was, or as it is if it did not exist.
+/// The planned action for one key, and its result once the plan is applied.
+pub(super) struct UndoStep {
+    pub(super) action: UndoAction,
+    /// The archived key-value pair, or the live one if the key was created later.
     pub(super) kv: KeyValue,
-    /// The object of Kubernetes as it was, and as it is.
-    pub(super) old: Option<Metadata>,
-    pub(super) live: Option<Metadata>,
+    /// The metadata of the archived value, if it is a Kubernetes object.
+    pub(super) old_object: Option<ObjectMetadata>,
+    /// The metadata of the live value, if it is a Kubernetes object.
+    pub(super) live_object: Option<ObjectMetadata>,
     /// The value in the cluster, which is empty if the key is missing there.
     pub(super) live_value: Bytes,
     /// The mod revision in the cluster, or 0 if the key is missing there.
-    pub(super) seen: i64,
-    /// Stages are written in their order, with a pause between them.
+    pub(super) live_mod_revision: i64,
+    /// Stages are written in ascending order, with a pause between them.
     pub(super) stage: u32,
-    /// The revision of the write.
-    pub(super) written: Option<i64>,
-    pub(super) refusal: Option<Status>,
+    /// The revision at which the step was applied, once it has succeeded.
+    pub(super) write_revision: Option<i64>,
+    /// The error with which the cluster rejected the write.
+    pub(super) rejection: Option<Status>,
 }
 
 /// Returns a step for each key that differs. Older keys come first.
-pub(super) fn steps(
-    mut old: Vec<KeyValue>,
-    mut live: BTreeMap<Bytes, KeyValue>,
-    line: &Undo,
-) -> Vec<Step> {
-    // Events of Kubernetes have leases, and would fill the plan.
+pub(super) fn build_steps(
+    mut old_kvs: Vec<KeyValue>,
+    mut live_kvs: BTreeMap<Bytes, KeyValue>,
+    args: &Undo,
+) -> Vec<UndoStep> {
+    // Kubernetes Events have leases, and would flood the plan with skipped steps.
     let is_event = |kv: &KeyValue| kv.lease != 0 && kv.key.starts_with(b"/registry/events/");
-    old.retain(|kv| !is_event(kv));
-    live.retain(|_, kv| !is_event(kv));
-    old.sort_by_key(|kv| kv.create_revision);
+    old_kvs.retain(|kv| !is_event(kv));
+    live_kvs.retain(|_, kv| !is_event(kv));
+    old_kvs.sort_by_key(|kv| kv.create_revision);
+
     let mut steps = Vec::new();
-    for kv in old {
-        let now = live.remove(&kv.key);
-        let action = match &now {
-            Some(now) if now.value == kv.value => continue,
-            // Without its lease a lock would never end.
-            _ if kv.lease != 0 || now.as_ref().is_some_and(|now| now.lease != 0) => {
-                Action::SkipLease
+    for kv in old_kvs {
+        let live_kv = live_kvs.remove(&kv.key);
+        let action = match &live_kv {
+            Some(live_kv) if live_kv.value == kv.value => continue,
+            // A lock restored without its lease would never expire.
+            _ if kv.lease != 0 || live_kv.as_ref().is_some_and(|live_kv| live_kv.lease != 0) => {
+                UndoAction::SkipLease
             }
-            None => Action::PutBack,
-            Some(_) if line.changed => Action::Overwrite,
-            Some(_) => Action::SkipChanged,
+            None => UndoAction::PutBack,
+            Some(_) if args.changed => UndoAction::Overwrite,
+            Some(_) => UndoAction::SkipChanged,
         };
-        steps.push(Step::new(action, kv, now.as_ref()));
+        steps.push(UndoStep::new(action, kv, live_kv.as_ref()));
     }
-    for kv in live.into_values() {
-        let action = match (kv.lease, line.created) {
-            (0, true) => Action::Delete,
-            (_, true) => Action::SkipLease,
-            (_, false) => Action::SkipCreated,
+
+    // The remaining live keys did not exist at the target revision.
+    for kv in live_kvs.into_values() {
+        let action = match (kv.lease, args.created) {
+            (0, true) => UndoAction::Delete,
+            (_, true) => UndoAction::SkipLease,
+            (_, false) => UndoAction::SkipCreated,
         };
-        steps.push(Step { old: None, ..Step::new(action, kv.clone(), Some(&kv)) });
+        steps.push(UndoStep { old_object: None, ..UndoStep::new(action, kv.clone(), Some(&kv)) });
     }
     steps
 }
 
-impl Step {
+impl UndoStep {
     /// Returns what Kubernetes does as a result of the step.
     pub(super) fn effect(&self) -> Option<&'static str> {
         match self.action {
-            Action::Delete if self.live.as_ref()?.kind.class == Class::Workload => {
+            UndoAction::Delete if self.live_object.as_ref()?.kind.class == RiskClass::Workload => {
                 Some("its pods are deleted too")
             }
-            Action::PutBack | Action::Overwrite => self.old.as_ref()?.kind.effect,
+            UndoAction::PutBack | UndoAction::Overwrite => self.old_object.as_ref()?.kind.effect,
             _ => None,
         }
     }
 
-    pub(super) fn new(action: Action, kv: KeyValue, now: Option<&KeyValue>) -> Step {
-        let mut old = Metadata::of(&kv.key, &kv.value);
-        let mut live = now.and_then(|now| Metadata::of(&now.key, &now.value));
-        // If only one of two values is an object, the other is a damaged one.
-        if now.is_some() && old.is_some() != live.is_some() {
-            old.get_or_insert_with(|| Metadata::of_key(&kv.key));
-            live.get_or_insert_with(|| Metadata::of_key(&kv.key));
+    pub(super) fn new(action: UndoAction, kv: KeyValue, live_kv: Option<&KeyValue>) -> UndoStep {
+        let mut old_object = ObjectMetadata::decode(&kv.key, &kv.value);
+        let mut live_object =
+            live_kv.and_then(|live_kv| ObjectMetadata::decode(&live_kv.key, &live_kv.value));
+
+        // If only one of the two values is a Kubernetes object, treat the other as damaged.
+        if live_kv.is_some() && old_object.is_some() != live_object.is_some() {
+            old_object.get_or_insert_with(|| ObjectMetadata::from_key(&kv.key));
+            live_object.get_or_insert_with(|| ObjectMetadata::from_key(&kv.key));
         }
 
-        Step {
+        UndoStep {
             action,
-            old,
-            live,
-            live_value: now.map(|now| now.value.clone()).unwrap_or_default(),
-            seen: now.map_or(0, |now| now.mod_revision),
+            old_object,
+            live_object,
+            live_value: live_kv.map(|live_kv| live_kv.value.clone()).unwrap_or_default(),
+            live_mod_revision: live_kv.map_or(0, |live_kv| live_kv.mod_revision),
             kv,
             stage: 0,
-            written: None,
-            refusal: None,
+            write_revision: None,
+            rejection: None,
         }
     }
 }

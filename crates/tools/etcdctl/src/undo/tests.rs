@@ -1,26 +1,26 @@
-//! Plans for objects whose controllers act outside etcd, with `--changed` and `--created`.
+//! Tests of the undo safety rules, with plans built as if `--changed` and `--created` were given.
 
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
-use super::metadata::fields;
-use super::plan::Action::{self, *};
-use super::plan::Step;
-use super::safety::{LiveObjects, restrict_after_failure};
-use super::{kubernetes, result};
+use super::metadata::decode_fields;
+use super::plan::UndoAction::{self, *};
+use super::plan::UndoStep;
+use super::safety::{LiveObjects, reapply_safety_rules};
+use super::{check_outcome, kubernetes};
 
 const CLAIM: &str = "persistentvolumeclaims/shop/data";
 const VOLUME: &str = "persistentvolumes/disk";
-const CONTENT: &str = "snapshot.storage.k8s.io/volumesnapshotcontents/daily";
-const SET: &str = "statefulsets/shop/db";
-const MAP: &str = "configmaps/shop/settings";
+const SNAPSHOT_CONTENT: &str = "snapshot.storage.k8s.io/volumesnapshotcontents/daily";
+const STATEFUL_SET: &str = "statefulsets/shop/db";
+const CONFIG_MAP: &str = "configmaps/shop/settings";
 const SECRET: &str = "secrets/shop/password";
 const DEPLOYMENT: &str = "deployments/shop/web";
 const NAMESPACE: &str = "namespaces/shop";
-const EXTERNAL: [&str; 9] = [
+const EXTERNAL_OBJECT_PATHS: [&str; 9] = [
     CLAIM,
     VOLUME,
-    CONTENT,
+    SNAPSHOT_CONTENT,
     "snapshot.storage.k8s.io/volumesnapshots/shop/daily",
     "apiextensions.k8s.io/customresourcedefinitions/databases.example.org",
     "example.org/databases/shop/orders",
@@ -29,212 +29,310 @@ const EXTERNAL: [&str; 9] = [
     "minions/node",
 ];
 
-fn stored(path: &str, value: String) -> KeyValue {
+fn registry_kv(path: &str, value: String) -> KeyValue {
     KeyValue { key: format!("/registry/{path}").into(), value: value.into(), ..KeyValue::default() }
 }
 
 /// Returns an object whose UID defaults to its path.
-fn object(path: &str, mut fields: Value) -> KeyValue {
-    if fields["metadata"]["uid"].is_null() {
-        fields["metadata"]["uid"] = path.into();
+fn json_object(path: &str, mut json: Value) -> KeyValue {
+    if json["metadata"]["uid"].is_null() {
+        json["metadata"]["uid"] = path.into();
     }
-    stored(path, fields.to_string())
+    registry_kv(path, json.to_string())
 }
 
-fn plain(path: &str) -> KeyValue {
-    object(path, json!({"spec": {}}))
+fn plain_object(path: &str) -> KeyValue {
+    json_object(path, json!({"spec": {}}))
 }
 
-fn edited(path: &str) -> KeyValue {
-    object(path, json!({"spec": {"replicas": 5}}))
+fn edited_object(path: &str) -> KeyValue {
+    json_object(path, json!({"spec": {"replicas": 5}}))
 }
 
-fn terminating(path: &str) -> KeyValue {
-    object(path, json!({"spec": {}, "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}))
+fn terminating_object(path: &str) -> KeyValue {
+    json_object(
+        path,
+        json!({"spec": {}, "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
+    )
 }
 
-fn owned(path: &str, owner: &str) -> KeyValue {
+fn owned_object(path: &str, owner: &str) -> KeyValue {
     let reference = json!({"uid": owner, "name": owner.rsplit('/').next()});
-    object(path, json!({"spec": {}, "metadata": {"ownerReferences": [reference]}}))
+    json_object(path, json!({"spec": {}, "metadata": {"ownerReferences": [reference]}}))
 }
 
-fn encrypted(path: &str, content: &str) -> KeyValue {
-    stored(path, format!("k8s:enc:aescbc:v1:key:{content}"))
+fn encrypted_object(path: &str, content: &str) -> KeyValue {
+    registry_kv(path, format!("k8s:enc:aescbc:v1:key:{content}"))
 }
 
-fn put_back(old: KeyValue) -> Step {
-    Step::new(PutBack, old, None)
+fn put_back_step(old_kv: KeyValue) -> UndoStep {
+    UndoStep::new(PutBack, old_kv, None)
 }
 
-fn overwrite(old: KeyValue, live: &KeyValue) -> Step {
-    Step::new(Overwrite, old, Some(live))
+fn overwrite_step(old_kv: KeyValue, live_kv: &KeyValue) -> UndoStep {
+    UndoStep::new(Overwrite, old_kv, Some(live_kv))
 }
 
-fn delete(live: &KeyValue) -> Step {
-    Step { old: None, ..Step::new(Delete, live.clone(), Some(live)) }
+fn delete_step(live_kv: &KeyValue) -> UndoStep {
+    UndoStep { old_object: None, ..UndoStep::new(Delete, live_kv.clone(), Some(live_kv)) }
 }
 
-/// Arranges the steps for a cluster that also contains `unselected`.
-fn plan(mut steps: Vec<Step>, unselected: &[KeyValue]) -> (Vec<Step>, LiveObjects) {
-    let mut live = LiveObjects::default();
+/// Arranges the steps for a cluster that also contains `unselected_kvs`.
+fn build_plan(
+    mut steps: Vec<UndoStep>,
+    unselected_kvs: &[KeyValue],
+) -> (Vec<UndoStep>, LiveObjects) {
+    let mut live_objects = LiveObjects::default();
     for step in &steps {
-        live.insert(&KeyValue { value: step.live_value.clone(), ..step.kv.clone() });
+        live_objects.insert(&KeyValue { value: step.live_value.clone(), ..step.kv.clone() });
     }
-    for kv in unselected {
-        live.insert(kv);
+    for kv in unselected_kvs {
+        live_objects.insert(kv);
     }
-    kubernetes::arrange(&mut steps, &live);
-    (steps, live)
+
+    kubernetes::arrange_steps(&mut steps, &live_objects);
+    (steps, live_objects)
 }
 
-fn action(step: Step, unselected: &[KeyValue]) -> Action {
-    plan(vec![step], unselected).0[0].action
+fn planned_action(step: UndoStep, unselected_kvs: &[KeyValue]) -> UndoAction {
+    let (steps, _) = build_plan(vec![step], unselected_kvs);
+    steps[0].action
 }
 
 #[test]
-fn live_external_objects_are_never_overwritten_or_deleted() {
-    let mut objects = EXTERNAL.map(|path| (path, edited(path))).to_vec();
+fn undo_never_overwrites_or_deletes_live_external_objects() {
+    let mut objects = EXTERNAL_OBJECT_PATHS.map(|path| (path, edited_object(path))).to_vec();
     let service = "services/specs/shop/web";
-    objects.push((service, object(service, json!({"spec": {"type": "LoadBalancer"}}))));
-    objects.push((MAP, object(MAP, json!({"metadata": {"finalizers": ["example.org/cleanup"]}}))));
+    objects.push((service, json_object(service, json!({"spec": {"type": "LoadBalancer"}}))));
+    objects.push((
+        CONFIG_MAP,
+        json_object(CONFIG_MAP, json!({"metadata": {"finalizers": ["example.org/cleanup"]}})),
+    ));
 
-    for (path, live) in objects {
-        assert_eq!(action(overwrite(plain(path), &live), &[]), SkipExternal, "{path}");
-        assert_eq!(action(delete(&live), &[]), SkipExternal, "{path}");
-        assert_eq!(action(Step::new(SkipChanged, plain(path), Some(&live)), &[]), SkipExternal);
+    for (path, live_object) in objects {
+        assert_eq!(
+            planned_action(overwrite_step(plain_object(path), &live_object), &[]),
+            SkipExternal,
+            "{path}"
+        );
+        assert_eq!(planned_action(delete_step(&live_object), &[]), SkipExternal, "{path}");
+        assert_eq!(
+            planned_action(UndoStep::new(SkipChanged, plain_object(path), Some(&live_object)), &[]),
+            SkipExternal
+        );
     }
-    for path in [SET, NAMESPACE] {
-        assert_eq!(action(delete(&plain(path)), &[]), SkipExternal);
-        assert_eq!(action(overwrite(plain(path), &edited(path)), &[]), Overwrite);
-    }
-    assert_eq!(action(put_back(plain("volumeattachments/a")), &[]), SkipControlled);
 }
 
 #[test]
-fn written_objects_get_safeguards() {
-    let retention = |policy: &str| json!({"whenDeleted": policy, "whenScaled": policy});
-    for (path, field, old, expected) in [
+fn undo_edits_but_never_deletes_statefulsets_and_namespaces() {
+    for path in [STATEFUL_SET, NAMESPACE] {
+        assert_eq!(planned_action(delete_step(&plain_object(path)), &[]), SkipExternal);
+        assert_eq!(
+            planned_action(overwrite_step(plain_object(path), &edited_object(path)), &[]),
+            Overwrite
+        );
+    }
+}
+
+#[test]
+fn undo_never_restores_volume_attachments() {
+    assert_eq!(
+        planned_action(put_back_step(plain_object("volumeattachments/a")), &[]),
+        SkipControlled
+    );
+}
+
+#[test]
+fn undo_sets_retain_policy_or_suspend_on_restored_objects() {
+    let retention_policy = |policy: &str| json!({"whenDeleted": policy, "whenScaled": policy});
+    for (path, field, old_value, expected_value) in [
         (VOLUME, "persistentVolumeReclaimPolicy", json!("Recycle"), json!("Retain")),
-        (CONTENT, "deletionPolicy", json!("Delete"), json!("Retain")),
-        (SET, "persistentVolumeClaimRetentionPolicy", retention("Delete"), retention("Retain")),
+        (SNAPSHOT_CONTENT, "deletionPolicy", json!("Delete"), json!("Retain")),
+        (
+            STATEFUL_SET,
+            "persistentVolumeClaimRetentionPolicy",
+            retention_policy("Delete"),
+            retention_policy("Retain"),
+        ),
         ("cronjobs/shop/cleanup", "suspend", json!(false), json!(true)),
     ] {
-        let (steps, _) = plan(vec![put_back(object(path, json!({"spec": {field: old}})))], &[]);
-        assert_eq!(fields(&steps[0].kv.key, &steps[0].kv.value)["spec"][field], expected);
+        let (steps, _) = build_plan(
+            vec![put_back_step(json_object(path, json!({"spec": {field: old_value}})))],
+            &[],
+        );
+        assert_eq!(
+            decode_fields(&steps[0].kv.key, &steps[0].kv.value)["spec"][field],
+            expected_value
+        );
         assert!(steps[0].effect().is_some(), "{path}");
     }
 }
 
 #[test]
-fn owner_of_unselected_object_keeps_its_identity() {
-    let pod = owned("pods/shop/p", MAP);
-    let dependents = [owned(CLAIM, "pods/shop/p"), pod.clone()];
-    let predecessor = object(MAP, json!({"metadata": {"uid": "older"}}));
+fn undo_does_not_delete_or_replace_owner_of_unselected_object() {
+    let pod = owned_object("pods/shop/p", CONFIG_MAP);
+    let dependents = [owned_object(CLAIM, "pods/shop/p"), pod.clone()];
+    let predecessor = json_object(CONFIG_MAP, json!({"metadata": {"uid": "older"}}));
     for step in [
-        delete(&plain(MAP)),
-        overwrite(predecessor, &plain(MAP)),
-        overwrite(owned(MAP, SECRET), &plain(MAP)),
-        overwrite(encrypted(MAP, "old"), &encrypted(MAP, "new")),
+        delete_step(&plain_object(CONFIG_MAP)),
+        overwrite_step(predecessor, &plain_object(CONFIG_MAP)),
+        overwrite_step(owned_object(CONFIG_MAP, SECRET), &plain_object(CONFIG_MAP)),
+        overwrite_step(encrypted_object(CONFIG_MAP, "old"), &encrypted_object(CONFIG_MAP, "new")),
     ] {
-        assert_eq!(action(step, &dependents), SkipDependents);
+        assert_eq!(planned_action(step, &dependents), SkipDependents);
     }
 
-    assert_eq!(action(overwrite(edited(MAP), &plain(MAP)), &dependents), Overwrite);
-    assert_eq!(action(delete(&plain(MAP)), &[owned(SECRET, MAP)]), SkipDependents);
-    assert_eq!(action(delete(&plain(MAP)), &[pod]), Delete);
+    assert_eq!(
+        planned_action(
+            overwrite_step(edited_object(CONFIG_MAP), &plain_object(CONFIG_MAP)),
+            &dependents
+        ),
+        Overwrite
+    );
+    assert_eq!(
+        planned_action(delete_step(&plain_object(CONFIG_MAP)), &[owned_object(SECRET, CONFIG_MAP)]),
+        SkipDependents
+    );
+    assert_eq!(planned_action(delete_step(&plain_object(CONFIG_MAP)), &[pod]), Delete);
 }
 
 #[test]
-fn object_is_not_written_without_live_owner() {
-    assert_eq!(action(put_back(owned(CLAIM, SET)), &[plain(SET)]), PutBack);
-    for other in [plain(MAP), terminating(SET), encrypted(SET, "new")] {
-        assert_eq!(action(put_back(owned(CLAIM, SET)), &[other]), SkipOwnerMissing);
+fn undo_skips_object_without_live_owner() {
+    assert_eq!(
+        planned_action(
+            put_back_step(owned_object(CLAIM, STATEFUL_SET)),
+            &[plain_object(STATEFUL_SET)]
+        ),
+        PutBack
+    );
+    for non_owner in [
+        plain_object(CONFIG_MAP),
+        terminating_object(STATEFUL_SET),
+        encrypted_object(STATEFUL_SET, "new"),
+    ] {
+        assert_eq!(
+            planned_action(put_back_step(owned_object(CLAIM, STATEFUL_SET)), &[non_owner]),
+            SkipOwnerMissing
+        );
     }
-    assert_eq!(action(overwrite(owned(SECRET, SET), &plain(SECRET)), &[]), SkipOwnerMissing);
-    assert_eq!(action(put_back(terminating(CLAIM)), &[]), SkipDeleted);
+    assert_eq!(
+        planned_action(
+            overwrite_step(owned_object(SECRET, STATEFUL_SET), &plain_object(SECRET)),
+            &[]
+        ),
+        SkipOwnerMissing
+    );
 }
 
 #[test]
-fn failed_write_skips_steps_that_rely_on_it() {
+fn undo_skips_object_that_was_already_terminating() {
+    assert_eq!(planned_action(put_back_step(terminating_object(CLAIM)), &[]), SkipDeleted);
+}
+
+#[test]
+fn undo_skips_dependent_steps_after_failed_write() {
     for steps in [
-        vec![put_back(plain(SET)), put_back(owned(CLAIM, SET))],
-        vec![overwrite(plain(NAMESPACE), &terminating(NAMESPACE)), put_back(plain(CLAIM))],
-        vec![overwrite(plain(CLAIM), &terminating(CLAIM)), delete(&plain(DEPLOYMENT))],
+        vec![
+            put_back_step(plain_object(STATEFUL_SET)),
+            put_back_step(owned_object(CLAIM, STATEFUL_SET)),
+        ],
+        vec![
+            overwrite_step(plain_object(NAMESPACE), &terminating_object(NAMESPACE)),
+            put_back_step(plain_object(CLAIM)),
+        ],
+        vec![
+            overwrite_step(plain_object(CLAIM), &terminating_object(CLAIM)),
+            delete_step(&plain_object(DEPLOYMENT)),
+        ],
     ] {
-        let (mut steps, live) = plan(steps, &[]);
-        assert!(steps.iter().all(|step| step.action.writes()));
+        let (mut steps, live_objects) = build_plan(steps, &[]);
+        assert!(steps.iter().all(|step| step.action.is_write()));
 
         steps[0].action = Conflict;
-        restrict_after_failure(&mut steps, &live);
-        assert!(!steps[1].action.writes());
+        reapply_safety_rules(&mut steps, &live_objects);
+        assert!(!steps[1].action.is_write());
     }
 }
 
 #[test]
-fn unfinished_work_is_not_restarted() {
-    let job = |status, ttl: Option<u32>| {
+fn undo_skips_unfinished_jobs_and_pods_and_expiring_jobs() {
+    let job_step = |status, ttl: Option<u32>| {
         let status = json!({"conditions": [{"type": "Complete", "status": status}]});
         let spec = json!({"ttlSecondsAfterFinished": ttl});
-        put_back(object("jobs/shop/j", json!({"spec": spec, "status": status})))
+        put_back_step(json_object("jobs/shop/j", json!({"spec": spec, "status": status})))
     };
-    assert_eq!(action(job("True", None), &[]), PutBack);
-    assert_eq!(action(job("True", Some(60)), &[]), SkipExpiring);
-    assert_eq!(action(job("False", None), &[]), SkipUnfinished);
+    assert_eq!(planned_action(job_step("True", None), &[]), PutBack);
+    assert_eq!(planned_action(job_step("True", Some(60)), &[]), SkipExpiring);
+    assert_eq!(planned_action(job_step("False", None), &[]), SkipUnfinished);
 
-    let pod = object("pods/shop/p", json!({"spec": {"restartPolicy": "Never"}}));
-    assert_eq!(action(put_back(pod), &[]), SkipUnfinished);
+    let pod = json_object("pods/shop/p", json!({"spec": {"restartPolicy": "Never"}}));
+    assert_eq!(planned_action(put_back_step(pod), &[]), SkipUnfinished);
 }
 
 #[test]
-fn pods_are_not_stopped_if_that_deletes_claims() {
-    let rollback = || overwrite(plain(DEPLOYMENT), &edited(DEPLOYMENT));
-    assert_eq!(action(rollback(), &[plain(CLAIM)]), Overwrite);
-    assert_eq!(action(rollback(), &[terminating(CLAIM)]), SkipClaims);
+fn undo_skips_workload_changes_that_could_delete_volume_claims() {
+    let rollback_step = || overwrite_step(plain_object(DEPLOYMENT), &edited_object(DEPLOYMENT));
+    assert_eq!(planned_action(rollback_step(), &[plain_object(CLAIM)]), Overwrite);
+    assert_eq!(planned_action(rollback_step(), &[terminating_object(CLAIM)]), SkipClaims);
 
     let spec = json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}});
-    let autoscaler = put_back(plain("horizontalpodautoscalers/shop/db"));
-    assert_eq!(action(autoscaler, &[object(SET, json!({"spec": spec}))]), SkipClaims);
+    let autoscaler = put_back_step(plain_object("horizontalpodautoscalers/shop/db"));
+    assert_eq!(
+        planned_action(autoscaler, &[json_object(STATEFUL_SET, json!({"spec": spec}))]),
+        SkipClaims
+    );
 }
 
 #[test]
-fn unreadable_objects_are_skipped_and_fail_the_command() {
-    for path in EXTERNAL.into_iter().chain([SET, "cronjobs/shop/cleanup"]) {
+fn undo_skips_unreadable_objects_and_reports_failure() {
+    for path in EXTERNAL_OBJECT_PATHS.into_iter().chain([STATEFUL_SET, "cronjobs/shop/cleanup"]) {
         for step in [
-            put_back(encrypted(path, "old")),
-            put_back(stored(path, "k8s\0damaged".into())),
-            overwrite(plain(path), &encrypted(path, "new")),
-            delete(&encrypted(path, "new")),
+            put_back_step(encrypted_object(path, "old")),
+            put_back_step(registry_kv(path, "k8s\0damaged".into())),
+            overwrite_step(plain_object(path), &encrypted_object(path, "new")),
+            delete_step(&encrypted_object(path, "new")),
         ] {
-            let (steps, _) = plan(vec![step], &[]);
+            let (steps, _) = build_plan(vec![step], &[]);
             assert_eq!(steps[0].action, SkipUnknown, "{path}");
-            assert!(result(&steps).is_err());
+            assert!(check_outcome(&steps).is_err());
         }
     }
 
-    assert_eq!(action(delete(&plain(MAP)), &[encrypted(CLAIM, "new")]), SkipUnknown);
-    assert_eq!(action(put_back(encrypted(NAMESPACE, "old")), &[plain(CLAIM)]), SkipUnknown);
-    let secret = overwrite(encrypted(SECRET, "old"), &encrypted(SECRET, "new"));
-    assert_eq!(action(secret, &[plain(CLAIM), encrypted(MAP, "new")]), Overwrite);
+    assert_eq!(
+        planned_action(delete_step(&plain_object(CONFIG_MAP)), &[encrypted_object(CLAIM, "new")]),
+        SkipUnknown
+    );
+    assert_eq!(
+        planned_action(put_back_step(encrypted_object(NAMESPACE, "old")), &[plain_object(CLAIM)]),
+        SkipUnknown
+    );
+    let secret = overwrite_step(encrypted_object(SECRET, "old"), &encrypted_object(SECRET, "new"));
+    assert_eq!(
+        planned_action(secret, &[plain_object(CLAIM), encrypted_object(CONFIG_MAP, "new")]),
+        Overwrite
+    );
 }
 
 #[test]
-fn other_etcd_prefix_does_not_bypass_the_rules() {
-    let volume = object(
+fn undo_skips_volume_under_non_default_etcd_prefix() {
+    let volume = json_object(
         VOLUME,
         json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "disk"}}),
     );
     for prefix in ["/kubernetes.io", "/registry/tenant", "/registry/a/b", "/registry/example.org"] {
-        let moved = KeyValue { key: format!("{prefix}/{VOLUME}").into(), ..volume.clone() };
-        assert_eq!(action(put_back(moved), &[]), SkipUnknown, "{prefix}");
+        let relocated_volume =
+            KeyValue { key: format!("{prefix}/{VOLUME}").into(), ..volume.clone() };
+        assert_eq!(planned_action(put_back_step(relocated_volume), &[]), SkipUnknown, "{prefix}");
     }
 }
 
 #[test]
-fn encrypted_secret_is_not_mistaken_for_an_owner_of_another_kind() {
+fn undo_treats_encrypted_secret_as_owner_only_if_reference_kind_matches() {
     for (kind, expected) in [("Certificate", Overwrite), ("Secret", SkipDependents)] {
         let reference = json!({"uid": "owner", "name": "password", "kind": kind});
-        let dependent = object(CLAIM, json!({"metadata": {"ownerReferences": [reference]}}));
-        let step = overwrite(encrypted(SECRET, "old"), &encrypted(SECRET, "new"));
-        assert_eq!(action(step, &[dependent]), expected, "{kind}");
+        let dependent = json_object(CLAIM, json!({"metadata": {"ownerReferences": [reference]}}));
+        let step =
+            overwrite_step(encrypted_object(SECRET, "old"), &encrypted_object(SECRET, "new"));
+        assert_eq!(planned_action(step, &[dependent]), expected, "{kind}");
     }
 }

@@ -1,4 +1,4 @@
-//! The screen of `etcdctl top`, and what its keys do.
+//! Rendering and key bindings of `etcdctl top`.
 
 use mainstay_diagnostics::{Cell, Error, Report, Table, View, one_line, time};
 use ratatui::Frame;
@@ -8,14 +8,14 @@ use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{self, Paragraph, Row, Sparkline, TableState, Wrap};
 
-use super::{Opened, Question};
+use super::{DetailView, ScreenQuery};
 
-const HELP: &str = "Enter open  Esc back  / filter  s sort  space pause  ←→ time  q quit";
-/// Space between two columns.
-const GAP: u16 = 2;
+const HELP_TEXT: &str = "Enter open  Esc back  / filter  s sort  space pause  ←→ time  q quit";
+/// Number of spaces between two columns.
+const COLUMN_GAP: u16 = 2;
 
-/// One answer to the screen's question.
-pub(super) struct Data {
+/// The data fetched for a [`ScreenQuery`].
+pub(super) struct ScreenData {
     pub(super) members: Report,
     pub(super) list: Report,
     /// Requests per second, oldest first.
@@ -23,127 +23,148 @@ pub(super) struct Data {
 }
 
 pub(super) struct Screen {
-    pub(super) question: Question,
+    pub(super) query: ScreenQuery,
     pub(super) is_paused: bool,
-    data: Data,
-    /// Why the data is old.
+    data: ScreenData,
+    /// The error of the last refresh. If set, `data` is stale.
     error: Option<String>,
-    /// The words of the selected row, which stays selected when the order changes.
-    selected: Option<String>,
-    position: TableState,
+    /// The label of the selected row. Unlike an index, it stays valid when rows are reordered.
+    selected_label: Option<String>,
+    table_state: TableState,
     filter: String,
-    is_typing: bool,
-    sorted_by: Option<usize>,
-    accent: Style,
+    is_editing_filter: bool,
+    sort_column: Option<usize>,
+    accent_style: Style,
 }
 
-fn words(row: &[Cell]) -> String {
-    let names = row.iter().filter(|cell| {
+/// Joins the cells that identify a row, leaving out measurements, which change on refresh.
+fn row_label(row: &[Cell]) -> String {
+    let identifying_cells = row.iter().filter(|cell| {
         matches!(
             cell,
             Cell::Text(_) | Cell::Key(_) | Cell::Prefix(_) | Cell::Time(_) | Cell::Revision(_)
         )
     });
-    names.map(Cell::text).collect::<Vec<_>>().join(" ")
+    identifying_cells.map(Cell::text).collect::<Vec<_>>().join(" ")
 }
 
 impl Screen {
-    pub(super) fn new(question: Question, data: Data, has_colors: bool) -> Screen {
-        let accent = if has_colors { Style::new().fg(Color::Cyan) } else { Style::new() };
-        let (position, filter) = Default::default();
+    pub(super) fn new(query: ScreenQuery, data: ScreenData, has_colors: bool) -> Screen {
+        let accent_style = if has_colors { Style::new().fg(Color::Cyan) } else { Style::new() };
         Screen {
-            question,
+            query,
             is_paused: false,
             data,
             error: None,
-            selected: None,
-            position,
-            filter,
-            is_typing: false,
-            sorted_by: None,
-            accent,
+            selected_label: None,
+            table_state: TableState::default(),
+            filter: String::new(),
+            is_editing_filter: false,
+            sort_column: None,
+            accent_style,
         }
     }
 
-    pub(super) fn update(&mut self, data: Result<Data, Error>) {
-        self.error =
-            data.map(|data| self.data = data).err().map(|error| one_line(&error.to_string()));
+    pub(super) fn update(&mut self, result: Result<ScreenData, Error>) {
+        match result {
+            Ok(data) => {
+                self.data = data;
+                self.error = None;
+            }
+            Err(error) => self.error = Some(one_line(&error.to_string())),
+        }
     }
 
-    /// Returns the rows as they are shown, and the number of the selected one.
-    fn table(&self) -> (Table, usize) {
+    /// Returns the filtered and sorted table, and the index of the selected row.
+    fn visible_table(&self) -> (Table, usize) {
         let mut table = self.data.list.table.clone();
-        table.rows.retain(|row| words(row).contains(&self.filter));
-        if let Some(column) = self.sorted_by {
-            let number = |row: &[Cell]| row.get(column).and_then(Cell::number).unwrap_or_default();
-            table.rows.sort_by(|a, b| number(b).total_cmp(&number(a)));
+        table.rows.retain(|row| row_label(row).contains(&self.filter));
+        if let Some(column) = self.sort_column {
+            let sort_value =
+                |row: &[Cell]| row.get(column).and_then(Cell::number).unwrap_or_default();
+            table.rows.sort_by(|a, b| sort_value(b).total_cmp(&sort_value(a)));
         }
-        let selected =
-            table.rows.iter().position(|row| self.selected.as_ref() == Some(&words(row)));
-        (table, selected.unwrap_or_default())
+
+        let selected_index =
+            table.rows.iter().position(|row| self.selected_label.as_ref() == Some(&row_label(row)));
+        (table, selected_index.unwrap_or_default())
     }
 
-    /// Returns false for a key that ends the program.
-    pub(super) fn press(&mut self, key: KeyEvent) -> bool {
-        let (table, at) = self.table();
-        let before = (self.question.view, self.question.opened.len());
-        let mut select = |at: usize| {
-            self.selected = table.rows.get(at).or(table.rows.last()).map(|row| words(row))
+    /// Handles a key press. Returns `false` if the key quits `etcdctl top`.
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> bool {
+        let (table, selected_index) = self.visible_table();
+        let previous_view = self.query.view;
+        let previous_depth = self.query.detail_stack.len();
+        let mut select_row = |index: usize| {
+            self.selected_label =
+                table.rows.get(index).or(table.rows.last()).map(|row| row_label(row));
         };
-        let views = View::ALL.map(|it| it.0);
+        let views = View::ALL.map(|(view, _)| view);
+
         match key.code {
             KeyCode::Char('c') if key.modifiers == KeyModifiers::CONTROL => return false,
-            KeyCode::Char(letter) if self.is_typing => self.filter.push(letter),
-            KeyCode::Backspace if self.is_typing => _ = self.filter.pop(),
-            KeyCode::Enter if self.is_typing => self.is_typing = false,
-            KeyCode::Esc if self.is_typing || !self.filter.is_empty() => {
-                (self.is_typing, self.filter) = Default::default()
+            KeyCode::Char(letter) if self.is_editing_filter => self.filter.push(letter),
+            KeyCode::Backspace if self.is_editing_filter => {
+                self.filter.pop();
+            }
+            KeyCode::Enter if self.is_editing_filter => self.is_editing_filter = false,
+            KeyCode::Esc if self.is_editing_filter || !self.filter.is_empty() => {
+                self.is_editing_filter = false;
+                self.filter.clear();
             }
             KeyCode::Char('q') => return false,
-            KeyCode::Char('/') => self.is_typing = true,
+            KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Char(' ') => self.is_paused = !self.is_paused,
             KeyCode::Char('s') => {
-                self.sorted_by = (self.sorted_by.map_or(0, |it| it + 1)..table.columns.len())
-                    .find(|it| table.is_numeric(*it))
+                let next_column = self.sort_column.map_or(0, |column| column + 1);
+                self.sort_column =
+                    (next_column..table.columns.len()).find(|column| table.is_numeric(*column));
             }
             KeyCode::Char(digit @ '1'..='8') => {
-                (self.question.view, self.question.opened) =
-                    (views[digit as usize - '1' as usize], Vec::new())
+                self.query.view = views[digit as usize - '1' as usize];
+                self.query.detail_stack.clear();
             }
             KeyCode::Tab => {
-                (self.question.view, self.question.opened) =
-                    (views[(self.question.view as usize + 1) % views.len()], Vec::new())
+                self.query.view = views[(self.query.view as usize + 1) % views.len()];
+                self.query.detail_stack.clear();
             }
-            KeyCode::Down | KeyCode::Char('j') => select(at + 1),
-            KeyCode::Up | KeyCode::Char('k') => select(at.saturating_sub(1)),
-            KeyCode::PageDown => select(at + 10),
-            KeyCode::PageUp => select(at.saturating_sub(10)),
-            KeyCode::Left => self.shift(-1),
-            KeyCode::Right => self.shift(1),
-            KeyCode::Esc => drop(self.question.opened.pop()),
-            KeyCode::Enter => self.question.opened.extend(
-                table.rows.get(at).into_iter().flatten().find_map(|cell| match cell {
-                    Cell::Key(key) => Some(Opened::Key(key.clone())),
-                    Cell::Prefix(prefix) => Some(Opened::Prefix(prefix.clone())),
+            KeyCode::Down | KeyCode::Char('j') => select_row(selected_index + 1),
+            KeyCode::Up | KeyCode::Char('k') => select_row(selected_index.saturating_sub(1)),
+            KeyCode::PageDown => select_row(selected_index + 10),
+            KeyCode::PageUp => select_row(selected_index.saturating_sub(10)),
+            KeyCode::Left => self.shift_time_span(-1),
+            KeyCode::Right => self.shift_time_span(1),
+            KeyCode::Esc => {
+                self.query.detail_stack.pop();
+            }
+            KeyCode::Enter => {
+                let mut cells = table.rows.get(selected_index).into_iter().flatten();
+                let detail_view = cells.find_map(|cell| match cell {
+                    Cell::Key(key) => Some(DetailView::Key(key.clone())),
+                    Cell::Prefix(prefix) => Some(DetailView::Prefix(prefix.clone())),
                     _ => None,
-                }),
-            ),
+                });
+                self.query.detail_stack.extend(detail_view);
+            }
             _ => {}
         }
-        if before != (self.question.view, self.question.opened.len()) {
-            (self.selected, self.sorted_by, self.filter) = Default::default();
+
+        if self.query.view != previous_view || self.query.detail_stack.len() != previous_depth {
+            self.selected_label = None;
+            self.sort_column = None;
+            self.filter.clear();
             self.data.list = Report::new("Reading...");
         }
         true
     }
 
-    /// Moves by the length of the span, up to the present.
-    fn shift(&mut self, steps: i64) {
-        let span = &mut self.question.span;
-        let now = mainstay_insight::now();
-        let until =
-            if span.until == 0 { now } else { span.until } + steps * i64::from(span.seconds) * 1000;
-        span.until = if until >= now { 0 } else { until };
+    /// Moves the time span by `steps` times its length. Reaching the present resumes live mode.
+    fn shift_time_span(&mut self, steps: i64) {
+        let span = &mut self.query.span;
+        let now_ms = mainstay_insight::now();
+        let end_ms = if span.until == 0 { now_ms } else { span.until };
+        let new_end_ms = end_ms + steps * i64::from(span.seconds) * 1000;
+        span.until = if new_end_ms >= now_ms { 0 } else { new_end_ms };
     }
 
     pub(super) fn draw(&mut self, frame: &mut Frame<'_>) {
@@ -155,118 +176,155 @@ impl Screen {
             .take(3)
             .map(|note| Line::from(one_line(note)).dim())
             .collect();
-        let heights = [1, 1, self.data.members.table.rows.len().min(7) + 2, 1, 2]
-            .map(|it| Constraint::Length(it as u16));
-        let rest =
+
+        let members_height = self.data.members.table.rows.len().min(7) + 2;
+        let upper_heights =
+            [1, 1, members_height, 1, 2].map(|height| Constraint::Length(height as u16));
+        let lower_heights =
             [Constraint::Fill(1), Constraint::Length(notes.len() as u16), Constraint::Length(1)];
-        let [title, trend, members, tabs, sentence, list, below, help] =
-            Layout::vertical(heights.into_iter().chain(rest)).areas(frame.area());
-        frame.render_widget(
-            Line::from(vec![
-                Span::styled("etcdctl top  ", self.accent.bold()),
-                one_line(&self.data.members.sentence).into(),
-            ]),
-            title,
-        );
-        let [label, line, state] = Layout::horizontal([
+        let [
+            title_area,
+            trend_area,
+            members_area,
+            tabs_area,
+            summary_area,
+            list_area,
+            notes_area,
+            footer_area,
+        ] = Layout::vertical(upper_heights.into_iter().chain(lower_heights)).areas(frame.area());
+
+        let title = Line::from(vec![
+            Span::styled("etcdctl top  ", self.accent_style.bold()),
+            one_line(&self.data.members.sentence).into(),
+        ]);
+        frame.render_widget(title, title_area);
+        self.draw_trend(frame, trend_area);
+
+        let members_widget = build_table_widget(&self.data.members.table, members_area, None);
+        frame.render_widget(members_widget, members_area);
+        frame.render_widget(self.tab_line(), tabs_area);
+
+        let summary = Paragraph::new(one_line(&self.data.list.sentence)).wrap(Wrap { trim: true });
+        frame.render_widget(summary, summary_area);
+
+        let (table, selected_index) = self.visible_table();
+        self.table_state.select(Some(selected_index));
+        let list_widget = build_table_widget(&table, list_area, self.sort_column)
+            .row_highlight_style(Style::new().reversed());
+        frame.render_stateful_widget(list_widget, list_area, &mut self.table_state);
+        frame.render_widget(Paragraph::new(notes), notes_area);
+
+        let footer = if self.is_editing_filter || !self.filter.is_empty() {
+            Line::from(format!("/{}", self.filter))
+        } else {
+            Line::from(HELP_TEXT).dim()
+        };
+        frame.render_widget(footer, footer_area);
+    }
+
+    /// Draws the request rate sparkline, with the refresh status to its right.
+    fn draw_trend(&self, frame: &mut Frame<'_>, area: Rect) {
+        let [label_area, sparkline_area, status_area] = Layout::horizontal([
             Constraint::Length(13),
             Constraint::Length(self.data.trend.len() as u16),
             Constraint::Fill(1),
         ])
-        .areas(trend);
-        frame.render_widget(Line::from("requests").dim(), label);
-        frame.render_widget(Sparkline::default().data(&self.data.trend).style(self.accent), line);
-        frame.render_widget(self.state().right_aligned(), state);
-        frame.render_widget(widget(&self.data.members.table, members, None), members);
-        frame.render_widget(self.tabs(), tabs);
-        frame.render_widget(
-            Paragraph::new(one_line(&self.data.list.sentence)).wrap(Wrap { trim: true }),
-            sentence,
-        );
-        let (table, selected) = self.table();
-        self.position.select(Some(selected));
-        frame.render_stateful_widget(
-            widget(&table, list, self.sorted_by).row_highlight_style(Style::new().reversed()),
-            list,
-            &mut self.position,
-        );
-        frame.render_widget(Paragraph::new(notes), below);
-        let is_filtered = self.is_typing || !self.filter.is_empty();
-        frame.render_widget(
-            if is_filtered {
-                Line::from(format!("/{}", self.filter))
-            } else {
-                Line::from(HELP).dim()
-            },
-            help,
-        );
+        .areas(area);
+
+        let sparkline = Sparkline::default().data(&self.data.trend).style(self.accent_style);
+        frame.render_widget(Line::from("requests").dim(), label_area);
+        frame.render_widget(sparkline, sparkline_area);
+        frame.render_widget(self.status_line().right_aligned(), status_area);
     }
 
-    fn state(&self) -> Line<'static> {
+    fn status_line(&self) -> Line<'static> {
         match &self.error {
             Some(error) => Line::from(format!("stale: {error}")).bold(),
             None if self.is_paused => Line::from("paused").bold(),
-            None if self.question.span.until > 0 => {
-                Line::from(format!("at {}", time(self.question.span.until))).bold()
+            None if self.query.span.until > 0 => {
+                Line::from(format!("at {}", time(self.query.span.until))).bold()
             }
             None => Line::from("live").dim(),
         }
     }
 
-    fn tabs(&self) -> Line<'static> {
-        if let Some(Opened::Key(name) | Opened::Prefix(name)) = self.question.opened.last() {
-            return Line::styled(Cell::Prefix(name.clone()).text(), self.accent.bold());
+    fn tab_line(&self) -> Line<'static> {
+        if let Some(DetailView::Key(name) | DetailView::Prefix(name)) =
+            self.query.detail_stack.last()
+        {
+            return Line::styled(Cell::Prefix(name.clone()).text(), self.accent_style.bold());
         }
-        let tab = |(number, (view, name)): (u8, (View, &str))| {
+
+        let render_tab = |(number, (view, name)): (u8, (View, &str))| {
             Span::styled(
                 format!(" {number} {name} "),
-                if view == self.question.view { self.accent.reversed() } else { self.accent },
+                if view == self.query.view {
+                    self.accent_style.reversed()
+                } else {
+                    self.accent_style
+                },
             )
         };
-        (1..).zip(View::ALL).map(tab).collect()
+        (1..).zip(View::ALL).map(render_tab).collect()
     }
 }
 
-/// Lays a table out. Long names get at most two fifths of a narrow screen, and the last columns go.
-fn widget(table: &Table, area: Rect, sorted_by: Option<usize>) -> widgets::Table<'static> {
+/// Fits a table into `area`. If the table is too wide, every column but the last is limited to
+/// two fifths of the width, and trailing columns that still do not fit are dropped.
+fn build_table_widget(
+    table: &Table,
+    area: Rect,
+    sort_column: Option<usize>,
+) -> widgets::Table<'static> {
     let mut columns: Vec<(usize, u16)> = table
         .known_columns()
         .into_iter()
-        .map(|at| (at, table.width(at) as u16 + u16::from(sorted_by == Some(at))))
+        .map(|column| (column, table.width(column) as u16 + u16::from(sort_column == Some(column))))
         .collect();
-    let is_narrow = columns.iter().map(|(_, width)| width + GAP).sum::<u16>() > area.width + GAP;
-    let mut left = area.width;
-    let last = columns.last().map(|it| it.0);
-    columns.retain_mut(|(at, width)| {
-        let wanted =
-            if is_narrow && Some(*at) != last { (*width).min(area.width * 2 / 5) } else { *width };
-        *width = wanted.min(left);
-        left = left.saturating_sub(wanted + GAP);
-        *width == wanted || !table.is_numeric(*at) && *width >= 10
+
+    let is_narrow =
+        columns.iter().map(|(_, width)| width + COLUMN_GAP).sum::<u16>() > area.width + COLUMN_GAP;
+    let mut remaining_width = area.width;
+    let last_column = columns.last().map(|(column, _)| *column);
+    columns.retain_mut(|(column, width)| {
+        let desired_width = if is_narrow && Some(*column) != last_column {
+            (*width).min(area.width * 2 / 5)
+        } else {
+            *width
+        };
+        *width = desired_width.min(remaining_width);
+        remaining_width = remaining_width.saturating_sub(desired_width + COLUMN_GAP);
+        // Text may be cut off, but a partial number would be misleading.
+        *width == desired_width || (!table.is_numeric(*column) && *width >= 10)
     });
-    let aligned = |at: usize, text: String| {
-        if table.is_numeric(at) { Line::from(text).right_aligned() } else { Line::from(text) }
+
+    let align_text = |column: usize, text: String| {
+        if table.is_numeric(column) { Line::from(text).right_aligned() } else { Line::from(text) }
     };
-    let heading = |(at, _): &(usize, u16)| {
-        aligned(*at, table.heading(*at) + if sorted_by == Some(*at) { "▼" } else { "" })
-    };
-    let row = |row: &Vec<Cell>| {
-        Row::new(
-            columns.iter().map(|(at, width)| aligned(*at, fitted(&row[*at], usize::from(*width)))),
+    let render_heading = |(column, _): &(usize, u16)| {
+        align_text(
+            *column,
+            table.heading(*column) + if sort_column == Some(*column) { "▼" } else { "" },
         )
     };
+    let render_row = |row: &Vec<Cell>| {
+        Row::new(columns.iter().map(|(column, width)| {
+            align_text(*column, truncate_key_cell(&row[*column], usize::from(*width)))
+        }))
+    };
+
     let widths = columns.iter().map(|(_, width)| Constraint::Length(*width));
-    widgets::Table::new(table.rows.iter().map(row), widths)
-        .header(Row::new(columns.iter().map(heading)).bold())
-        .column_spacing(GAP)
+    widgets::Table::new(table.rows.iter().map(render_row), widths)
+        .header(Row::new(columns.iter().map(render_heading)).bold())
+        .column_spacing(COLUMN_GAP)
 }
 
-/// Cuts a key at its beginning, which it shares with others.
-fn fitted(cell: &Cell, width: usize) -> String {
+/// Returns the cell's text. A long key loses its beginning, which other keys usually share.
+fn truncate_key_cell(cell: &Cell, width: usize) -> String {
     let text = cell.text();
     match (cell, text.chars().count().saturating_sub(width)) {
-        (Cell::Key(_) | Cell::Prefix(_), surplus @ 1..) => {
-            "…".chars().chain(text.chars().skip(surplus + 1)).collect()
+        (Cell::Key(_) | Cell::Prefix(_), excess_chars @ 1..) => {
+            "…".chars().chain(text.chars().skip(excess_chars + 1)).collect()
         }
         _ => text,
     }
@@ -279,8 +337,8 @@ mod tests {
 
     use super::*;
 
-    fn data(rows: &[(&'static str, f64)]) -> Data {
-        let row = |(key, rate): &(&'static str, f64)| {
+    fn screen_data(rows: &[(&'static str, f64)]) -> ScreenData {
+        let to_row = |(key, rate): &(&'static str, f64)| {
             vec![
                 Cell::Key((*key).into()),
                 Cell::Rate(*rate),
@@ -289,56 +347,58 @@ mod tests {
         };
         let table = Table {
             columns: &["key", "requests/s", "client"],
-            rows: rows.iter().map(row).collect(),
+            rows: rows.iter().map(to_row).collect(),
         };
-        Data {
+
+        ScreenData {
             members: Report::new("1 member is up."),
             list: Report { table, ..Report::new("\x1b[2J") },
             trend: vec![0, 5, 9],
         }
     }
 
-    fn screen(rows: &[(&'static str, f64)]) -> Screen {
+    fn screen_with_rows(rows: &[(&'static str, f64)]) -> Screen {
         Screen::new(
-            Question {
+            ScreenQuery {
                 view: View::Keys,
                 span: mainstay_diagnostics::Span::last(10, 1),
-                opened: Vec::new(),
+                detail_stack: Vec::new(),
             },
-            data(rows),
+            screen_data(rows),
             false,
         )
     }
 
     #[test]
-    fn long_and_hostile_keys_fit_a_small_terminal() {
-        let mut screen = screen(&[
+    fn top_screen_truncates_long_keys_and_escapes_control_characters() {
+        let mut screen = screen_with_rows(&[
             ("/registry/a-resource-with-a-very-long-name/production/last", 840.0),
             ("\x1b]0;x\x07", 2.0),
         ]);
+
         for (width, height) in [(1, 1), (20, 5), (80, 24)] {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
             terminal.draw(|frame| screen.draw(frame)).unwrap();
-            let shown = terminal.backend().to_string();
-            assert!(
-                !shown.contains(['\x1b', '\x07'])
-                    && (width < 80 || shown.contains("name/production/last         840  a client")),
-                "{shown}"
-            );
+
+            let output = terminal.backend().to_string();
+            assert!(!output.contains(['\x1b', '\x07']), "{output}");
+            if width >= 80 {
+                assert!(output.contains("name/production/last         840  a client"), "{output}");
+            }
         }
     }
 
     #[test]
-    fn the_selection_follows_its_row_and_enter_opens_it() {
-        let mut screen = screen(&[("a", 3.0), ("b", 2.0), ("c", 1.0)]);
-        screen.press(KeyCode::Down.into());
-        screen.update(Ok(data(&[("c", 3.0), ("a", 2.0), ("b", 1.0)])));
-        screen.press(KeyCode::Enter.into());
-        assert_eq!(screen.question.opened, [Opened::Key("b".into())]);
-        assert!(
-            screen.press(KeyCode::Esc.into())
-                && screen.question.opened.is_empty()
-                && !screen.press(KeyCode::Char('q').into())
-        );
+    fn top_screen_enter_opens_selected_key_after_rows_are_reordered() {
+        let mut screen = screen_with_rows(&[("a", 3.0), ("b", 2.0), ("c", 1.0)]);
+        screen.handle_key(KeyCode::Down.into());
+        screen.update(Ok(screen_data(&[("c", 3.0), ("a", 2.0), ("b", 1.0)])));
+        screen.handle_key(KeyCode::Enter.into());
+        assert_eq!(screen.query.detail_stack, [DetailView::Key("b".into())]);
+
+        // Esc closes the key, and `q` quits.
+        assert!(screen.handle_key(KeyCode::Esc.into()));
+        assert!(screen.query.detail_stack.is_empty());
+        assert!(!screen.handle_key(KeyCode::Char('q').into()));
     }
 }
