@@ -1,37 +1,43 @@
-//! Kubernetes' CBOR (KEP-4222), in which texts are byte strings, and real bytes have a tag.
+//! Decodes Kubernetes CBOR (KEP-4222), which stores text as byte strings and tags binary data.
 
-use ciborium::Value as Item;
+use ciborium::Value as CborValue;
 use serde_json::Value;
 
 use crate::error::DecodeError;
 
-/// The tag of bytes that JSON has as base64 (RFC 8949, 3.4.5.2).
+/// The tag for bytes that are converted to base64 in JSON (RFC 8949, 3.4.5.2).
 const BASE64_TAG: u64 = 22;
-/// Deepest nesting, as in the JSON decoder.
+/// Maximum nesting depth, the same as in the JSON decoder.
 const DEPTH_MAX: usize = 128;
 
 pub(crate) fn decode(mut bytes: &[u8]) -> Result<Value, DecodeError> {
     match ciborium::de::from_reader_with_recursion_limit(&mut bytes, DEPTH_MAX) {
-        Ok(item @ Item::Map(_)) if bytes.is_empty() => convert(item).ok_or(DecodeError::Cbor),
+        Ok(item @ CborValue::Map(_)) if bytes.is_empty() => {
+            cbor_to_json(item).ok_or(DecodeError::Cbor)
+        }
         Err(ciborium::de::Error::RecursionLimitExceeded) => Err(DecodeError::TooDeep),
         _ => Err(DecodeError::Cbor),
     }
 }
 
-fn convert(item: Item) -> Option<Value> {
+fn cbor_to_json(item: CborValue) -> Option<Value> {
     Some(match item {
-        Item::Null => Value::Null,
-        Item::Bool(value) => value.into(),
-        Item::Integer(number) => i64::try_from(number).ok()?.into(),
-        Item::Float(number) => number.into(),
-        Item::Text(text) => text.into(),
-        Item::Bytes(text) => String::from_utf8_lossy(&text).into(),
-        Item::Tag(BASE64_TAG, bytes) => mainstay_types::base64::encode(bytes.as_bytes()?).into(),
-        Item::Tag(_, inner) => convert(*inner)?,
-        Item::Array(items) => items.into_iter().map(convert).collect::<Option<_>>()?,
-        Item::Map(pairs) => {
-            let pair = |(name, value)| Some((convert(name)?.as_str()?.to_owned(), convert(value)?));
-            pairs.into_iter().map(pair).collect::<Option<_>>()?
+        CborValue::Null => Value::Null,
+        CborValue::Bool(value) => value.into(),
+        CborValue::Integer(number) => i64::try_from(number).ok()?.into(),
+        CborValue::Float(number) => number.into(),
+        CborValue::Text(text) => text.into(),
+        CborValue::Bytes(text) => String::from_utf8_lossy(&text).into(),
+        CborValue::Tag(BASE64_TAG, bytes) => {
+            mainstay_types::base64::encode(bytes.as_bytes()?).into()
+        }
+        CborValue::Tag(_, inner) => cbor_to_json(*inner)?,
+        CborValue::Array(items) => items.into_iter().map(cbor_to_json).collect::<Option<_>>()?,
+        CborValue::Map(pairs) => {
+            let convert_entry = |(name, value)| {
+                Some((cbor_to_json(name)?.as_str()?.to_owned(), cbor_to_json(value)?))
+            };
+            pairs.into_iter().map(convert_entry).collect::<Option<_>>()?
         }
         _ => return None,
     })

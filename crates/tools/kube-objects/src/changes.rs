@@ -7,47 +7,54 @@ use serde_json::Value;
 use similar::{ChangeTag, TextDiff};
 
 use crate::escape::printable_text;
-use crate::{Content, Object, masked};
+use crate::{Object, ValueContent, mask_secret};
 
 /// Fields that change with every write.
-const IGNORED: [&str; 2] = ["metadata.resourceVersion", "metadata.managedFields"];
-/// Longest text of a value in a change, in characters.
-const SHOWN_CHARS_MAX: usize = 60;
-/// Longest path of a change, in bytes. Each change has a copy of all names above it.
+const IGNORED_PATHS: [&str; 2] = ["metadata.resourceVersion", "metadata.managedFields"];
+/// Maximum number of characters shown for a value in a change.
+const VALUE_CHARS_MAX: usize = 60;
+/// Maximum length of a change's path. This bounds memory, as every change stores its full path.
 const PATH_BYTES_MAX: usize = 300;
-/// Changes between two revisions after which the comparison ends.
+/// Maximum number of changes reported between two revisions.
 const CHANGES_MAX: usize = 1000;
-/// Unchanged lines before and after changed ones.
+/// Number of unchanged lines shown before and after each group of changes.
 const CONTEXT_LINES: usize = 3;
-/// Time after which a comparison of lines gives a coarser result.
+/// Time after which the line diff falls back to a coarser result.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// One changed field, as harmless text.
+/// A field that differs between two revisions. Both strings are escaped for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Change=FieldChange
 pub struct Change {
-    /// Such as `status.conditions[Ready].reason`. Empty for a value without fields.
+    /// The field's path, such as `status.conditions[Ready].reason`. Empty for unstructured values.
     pub path: String,
-    /// Such as `"a" → "b"`, or only `changed` for a Secret.
+    /// The old and new value, such as `"a" → "b"`, or just `changed` if they are masked.
+    // RENAME what=description
     pub what: String,
 }
 
-/// What has happened to a line.
+/// The role of a line in a diff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+// RENAME LineKind=DiffLineKind
 pub enum LineKind {
+    /// A context line that is present in both revisions.
+    // RENAME Same=Unchanged
     Same,
+    /// A line that only the older revision has.
     Removed,
+    /// A line that only the newer revision has.
     Added,
-    /// Stands for unchanged lines that are left out.
+    /// A marker for omitted unchanged lines.
     Gap,
 }
 
-/// A line of a comparison.
+/// One line of a diff between two revisions. `Display` adds the `+` or `-` prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Line=DiffLine
 pub struct Line {
-    /// What has happened to the line.
+    /// Whether the line was added, removed or unchanged.
     pub kind: LineKind,
-    /// Without the newline.
+    /// The content of the line, without the trailing newline.
     pub text: String,
 }
 
@@ -64,26 +71,44 @@ impl std::fmt::Display for Line {
 }
 
 impl Object {
-    /// Returns the fields that differ from an `older` revision; at most a thousand.
-    pub fn changes(&self, older: &Object) -> Vec<Change> {
-        let is_masked = self.is_masked || older.is_masked;
+    /// Returns up to 1,000 fields that differ from `older_object`.
+    pub fn changes(&self, older_object: &Object) -> Vec<Change> {
+        let is_masked = self.is_masked || older_object.is_masked;
         let mut changes = Vec::new();
-        match (&older.content, &self.content) {
-            (Content::Tree(_, old), Content::Tree(_, new)) if is_masked => {
-                compare("", [Some(old), Some(new)], false, &mut changes);
-                // Only a change that the masks show too may tell its values.
-                let mut public = Vec::new();
-                compare("", [Some(&masked(old)), Some(&masked(new))], false, &mut public);
-                let public: BTreeMap<_, _> =
-                    public.into_iter().map(|it| (it.path, it.what)).collect();
-                for Change { path, what } in &mut changes {
-                    *what = public.get(path).cloned().unwrap_or_else(|| "changed".to_owned());
+        match (&older_object.content, &self.content) {
+            (ValueContent::Tree(_, old), ValueContent::Tree(_, new)) if is_masked => {
+                // Array items are matched by position, because their names may be secret.
+                collect_changes("", Some(old), Some(new), false, &mut changes);
+
+                // Take the descriptions from the masked trees, so that no hidden value leaks.
+                let mut masked_changes = Vec::new();
+                collect_changes(
+                    "",
+                    Some(&mask_secret(old)),
+                    Some(&mask_secret(new)),
+                    false,
+                    &mut masked_changes,
+                );
+                let safe_descriptions: BTreeMap<_, _> =
+                    masked_changes.into_iter().map(|change| (change.path, change.what)).collect();
+                for change in &mut changes {
+                    change.what = safe_descriptions
+                        .get(&change.path)
+                        .cloned()
+                        .unwrap_or_else(|| "changed".to_owned());
                 }
             }
-            (Content::Tree(..), Content::Tree(..)) | (Content::Text(_), Content::Text(_))
+            (ValueContent::Tree(..), ValueContent::Tree(..))
+            | (ValueContent::Text(_), ValueContent::Text(_))
                 if !is_masked =>
             {
-                compare("", [Some(&older.json()), Some(&self.json())], true, &mut changes);
+                collect_changes(
+                    "",
+                    Some(&older_object.json()),
+                    Some(&self.json()),
+                    true,
+                    &mut changes,
+                );
             }
             (old, new) if old == new && self.encryption().is_none() => {}
             _ => changes.push(Change {
@@ -94,82 +119,101 @@ impl Object {
         changes
     }
 
-    /// Compares the lines of [`Object::text`] with those of an `older` revision.
-    pub fn changed_lines(&self, older: &Object) -> Vec<Line> {
-        let is_masked = self.is_masked || older.is_masked;
-        let [old, new] = [older, self].map(|it| {
-            let mut shown = Object { is_masked, ..it.clone() }.without_managed_fields();
-            shown.remove("/metadata", &["resourceVersion"]);
-            shown.text()
+    /// Returns a line diff of [`Object::text`] from `older_object` to this object.
+    pub fn changed_lines(&self, older_object: &Object) -> Vec<Line> {
+        let is_masked = self.is_masked || older_object.is_masked;
+        let [old_text, new_text] = [older_object, self].map(|object| {
+            let mut stripped_object =
+                Object { is_masked, ..object.clone() }.without_managed_fields();
+            stripped_object.remove_fields("/metadata", &["resourceVersion"]);
+            stripped_object.text()
         });
-        let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old, &new);
+        let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old_text, &new_text);
+
         let mut lines = Vec::new();
         for group in diff.grouped_ops(CONTEXT_LINES) {
-            lines.extend(
-                (!lines.is_empty()).then(|| Line { kind: LineKind::Gap, text: String::new() }),
-            );
-            lines.extend(group.iter().flat_map(|op| diff.iter_changes(op)).map(|change| {
+            if !lines.is_empty() {
+                lines.push(Line { kind: LineKind::Gap, text: String::new() });
+            }
+            for change in group.iter().flat_map(|op| diff.iter_changes(op)) {
                 let kind = match change.tag() {
                     ChangeTag::Equal => LineKind::Same,
                     ChangeTag::Delete => LineKind::Removed,
                     ChangeTag::Insert => LineKind::Added,
                 };
-                Line { kind, text: change.value().trim_end_matches('\n').to_owned() }
-            }));
+                lines.push(Line { kind, text: change.value().trim_end_matches('\n').to_owned() });
+            }
         }
         lines
     }
 }
 
-/// Adds the changes below `path`. With `by_name`, items of lists are matched by their names.
-fn compare(path: &str, pair: [Option<&Value>; 2], by_name: bool, changes: &mut Vec<Change>) {
-    if changes.len() >= CHANGES_MAX || pair[0] == pair[1] || IGNORED.contains(&path) {
+/// Appends the changes at or below `path`. If `matches_by_name` is set, array items are paired
+/// by name instead of by position where possible.
+fn collect_changes(
+    path: &str,
+    old_value: Option<&Value>,
+    new_value: Option<&Value>,
+    matches_by_name: bool,
+    changes: &mut Vec<Change>,
+) {
+    if changes.len() >= CHANGES_MAX || old_value == new_value || IGNORED_PATHS.contains(&path) {
         return;
     }
-    let children = match pair {
-        [Some(Value::Object(old)), Some(Value::Object(new))] => {
-            let dot = if path.is_empty() { "" } else { "." };
-            [old, new]
-                .map(|it| it.iter().map(|(name, value)| (format!("{dot}{name}"), value)).collect())
+
+    let [old_children, new_children]: [BTreeMap<String, &Value>; 2] = match (old_value, new_value) {
+        (Some(Value::Object(old_fields)), Some(Value::Object(new_fields))) => {
+            let separator = if path.is_empty() { "" } else { "." };
+            [old_fields, new_fields].map(|fields| {
+                fields.iter().map(|(name, value)| (format!("{separator}{name}"), value)).collect()
+            })
         }
-        [Some(Value::Array(old)), Some(Value::Array(new))] => {
-            [old, new].map(|it| items(it, by_name))
+        (Some(Value::Array(old_items)), Some(Value::Array(new_items))) => {
+            [old_items, new_items].map(|items| index_array_items(items, matches_by_name))
         }
-        [old, new] => {
-            let what = format!("{} → {}", short(old), short(new));
-            return changes.push(Change { path: one_line(path), what });
+        _ => {
+            let description =
+                format!("{} → {}", format_truncated(old_value), format_truncated(new_value));
+            changes.push(Change { path: escape_to_one_line(path), what: description });
+            return;
         }
     };
-    let [old, new]: &[BTreeMap<String, &Value>; 2] = &children;
-    for step in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-        let room = PATH_BYTES_MAX.saturating_sub(path.len());
-        let cut = if step.len() > room && !path.ends_with('…') { "…" } else { "" };
-        compare(
-            &format!("{path}{}{cut}", &step[..step.floor_char_boundary(room)]),
-            [old, new].map(|it| it.get(step).copied()),
-            by_name,
+
+    let remaining_bytes = PATH_BYTES_MAX.saturating_sub(path.len());
+    for segment in old_children.keys().chain(new_children.keys()).collect::<BTreeSet<_>>() {
+        let truncated_segment = &segment[..segment.floor_char_boundary(remaining_bytes)];
+        let ellipsis =
+            if segment.len() > remaining_bytes && !path.ends_with('…') { "…" } else { "" };
+        collect_changes(
+            &format!("{path}{truncated_segment}{ellipsis}"),
+            old_children.get(segment).copied(),
+            new_children.get(segment).copied(),
+            matches_by_name,
             changes,
         );
     }
 }
 
-/// Returns the items by `[NAME]` or `[TYPE]` if these are unique, and else by `[POSITION]`.
-fn items(list: &[Value], by_name: bool) -> BTreeMap<String, &Value> {
-    let name =
+/// Keys the items by `[NAME]` or `[TYPE]` if requested and unique, and otherwise by `[POSITION]`.
+fn index_array_items(list: &[Value], matches_by_name: bool) -> BTreeMap<String, &Value> {
+    let format_name =
         |item: &Value| Some(format!("[{}]", item["name"].as_str().or(item["type"].as_str())?));
-    let named: BTreeMap<_, _> = list.iter().filter_map(|item| Some((name(item)?, item))).collect();
-    if by_name && named.len() == list.len() {
-        return named;
+    let items_by_name: BTreeMap<_, _> =
+        list.iter().filter_map(|item| Some((format_name(item)?, item))).collect();
+    if matches_by_name && items_by_name.len() == list.len() {
+        return items_by_name;
     }
-    list.iter().enumerate().map(|(at, item)| (format!("[{at}]"), item)).collect()
+    list.iter().enumerate().map(|(index, item)| (format!("[{index}]"), item)).collect()
 }
 
-fn short(value: Option<&Value>) -> String {
+fn format_truncated(value: Option<&Value>) -> String {
     let text = value.map_or_else(|| "(none)".to_owned(), Value::to_string);
-    let end = text.char_indices().nth(SHOWN_CHARS_MAX);
-    one_line(&end.map_or_else(|| text.clone(), |(end, _)| format!("{}…", &text[..end])))
+    match text.char_indices().nth(VALUE_CHARS_MAX) {
+        Some((end, _)) => escape_to_one_line(&format!("{}…", &text[..end])),
+        None => escape_to_one_line(&text),
+    }
 }
 
-fn one_line(text: &str) -> String {
+fn escape_to_one_line(text: &str) -> String {
     printable_text(text).replace('\n', "\\n").replace('\t', "\\t")
 }

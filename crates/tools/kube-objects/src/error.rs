@@ -1,8 +1,9 @@
-//! Reasons why a value is no object.
+//! Errors from decoding a stored Kubernetes object.
 
-/// Why a value cannot be decoded. No text quotes the value, which may be a Secret.
+/// Why a value cannot be decoded. The messages never quote the value, which may be a Secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+// RENAME DecodeError=KubeDecodeError
 pub enum DecodeError {
     #[error("its protobuf is damaged")]
     Protobuf,

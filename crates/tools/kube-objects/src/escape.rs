@@ -1,55 +1,64 @@
-//! Escapes for bytes that would command a terminal, or disguise a text (CVE-2021-25743).
+//! Escapes characters that could control a terminal or disguise text (CVE-2021-25743).
 
 use std::fmt::Write as _;
 
 use mainstay_cli::quote::is_harmful;
 
-fn push_bytes(out: &mut String, bytes: &[u8]) {
-    bytes.iter().for_each(|byte| write!(out, "\\x{byte:02x}").expect("a string takes any text"));
+fn push_hex_escapes(output: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        write!(output, "\\x{byte:02x}").expect("writing to a String cannot fail");
+    }
 }
 
-fn push(out: &mut String, letter: char) {
-    if is_harmful(letter) {
-        push_bytes(out, letter.encode_utf8(&mut [0; 4]).as_bytes());
+fn push_escaped_char(output: &mut String, character: char) {
+    if is_harmful(character) {
+        push_hex_escapes(output, character.encode_utf8(&mut [0; 4]).as_bytes());
     } else {
-        out.push(letter);
+        output.push(character);
     }
 }
 
-/// Returns a key or a name as one harmless line. Other bytes become `\xNN`, and a backslash is
-/// doubled, so two keys never look equal for that reason.
+/// Formats a key or name as one line that is safe to print. Unsafe characters and invalid UTF-8
+/// become `\xNN`. Backslashes are doubled, so escaping never makes two keys look the same.
 pub fn printable(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
+    let mut output = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().replace('\\', "\\\\").chars().for_each(|letter| push(&mut out, letter));
-        push_bytes(&mut out, chunk.invalid());
+        for character in chunk.valid().replace('\\', "\\\\").chars() {
+            push_escaped_char(&mut output, character);
+        }
+        push_hex_escapes(&mut output, chunk.invalid());
     }
-    out
+    output
 }
 
 /// Like [`printable`], but keeps newlines, tabs and backslashes.
 pub fn printable_text(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if matches!(letter, '\n' | '\t') { out.push(letter) } else { push(&mut out, letter) }
-    }
-    out
-}
-
-/// Returns one line of JSON, in which harmful characters are escapes too.
-pub fn printable_json(value: &serde_json::Value) -> String {
-    in_json(&value.to_string())
-}
-
-/// Escapes the harmful characters of one line of JSON.
-pub(crate) fn in_json(line: &str) -> String {
-    let mut out = String::new();
-    for letter in line.chars() {
-        if is_harmful(letter) {
-            write!(out, "\\u{:04x}", u32::from(letter)).expect("a string takes any text");
+    let mut output = String::with_capacity(text.len());
+    for character in text.chars() {
+        if matches!(character, '\n' | '\t') {
+            output.push(character);
         } else {
-            out.push(letter);
+            push_escaped_char(&mut output, character);
         }
     }
-    out
+    output
+}
+
+/// Formats `value` as one line of JSON, with characters that are unsafe to print escaped.
+pub fn printable_json(value: &serde_json::Value) -> String {
+    escape_json_line(&value.to_string())
+}
+
+/// Replaces characters that are unsafe to print with JSON `\uNNNN` escapes.
+pub(crate) fn escape_json_line(line: &str) -> String {
+    let mut output = String::new();
+    for character in line.chars() {
+        if is_harmful(character) {
+            write!(output, "\\u{:04x}", u32::from(character))
+                .expect("writing to a String cannot fail");
+        } else {
+            output.push(character);
+        }
+    }
+    output
 }

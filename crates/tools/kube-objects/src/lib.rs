@@ -1,7 +1,11 @@
-//! Stored values as people read them: Kubernetes objects, masked Secrets, and differences.
+//! Decodes etcd values for display. Understands the storage formats of Kubernetes, masks Secrets,
+//! and computes the differences between revisions.
 //!
-//! Keys and values are hostile. Decoding has limits, and [`printable`] disarms what reaches a
-//! terminal or a page.
+//! Keys and values are untrusted input. Decoding depth is limited, and [`printable`] escapes text
+//! before it reaches a terminal or a web page.
+//!
+//! This crate works on bytes only: it performs no I/O and knows nothing about clusters or clients.
+//! Start reading at [`Object::decode`].
 
 mod cbor;
 mod changes;
@@ -17,79 +21,89 @@ pub use changes::{Change, Line, LineKind};
 pub use error::DecodeError;
 pub use escape::{printable, printable_json, printable_text};
 
-/// First bytes of the formats in which kube-apiserver stores objects.
-const PROTOBUF: &[u8] = b"k8s\0";
-const CBOR: &[u8] = b"\xd9\xd9\xf7";
-const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// The default of kube-apiserver's `--etcd-prefix`.
-const REGISTRY: &[u8] = b"/registry/";
-/// Longest part of a binary value that is shown, in bytes.
-const BINARY_BYTES_SHOWN: usize = 4096;
+// Prefixes that identify the formats in which kube-apiserver stores objects.
+const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
+const ENCRYPTED_MAGIC: &[u8] = b"k8s:enc:";
 
-/// What a value turns out to be.
+/// The default of kube-apiserver's `--etcd-prefix`.
+const REGISTRY_PREFIX: &[u8] = b"/registry/";
+/// Maximum number of bytes of a binary value that are shown.
+const HEX_DUMP_BYTES_MAX: usize = 4096;
+
+/// The content of a value, by detected format.
 #[derive(Clone, Debug, PartialEq)]
-enum Content {
-    /// The name of the format, and the fields.
+enum ValueContent {
+    /// A structured value: the name of its storage format, and its fields as JSON.
     Tree(&'static str, Value),
-    /// Provider and name of the key.
-    Encrypted(String, String),
+    /// A value that kube-apiserver has encrypted at rest.
+    Encrypted {
+        provider: String,
+        key_name: String,
+    },
     Text(String),
     Binary(Vec<u8>),
     Undecodable(DecodeError, Vec<u8>),
 }
 
-/// A decoded value. No method shows the content of a Secret before [`Object::reveal`].
+/// A decoded etcd value. The content of a Secret stays masked until [`Object::reveal`] is called.
 #[derive(Clone)]
+// RENAME Object=DecodedValue
 pub struct Object {
-    content: Content,
-    bytes: usize,
+    content: ValueContent,
+    stored_len: usize,
     is_masked: bool,
 }
 
 impl Object {
-    /// Decodes the value that a key has had since `revision`.
+    /// Decodes the value of `key`. `revision` is its mod revision, which becomes the
+    /// `resourceVersion` of a Kubernetes object. A failure is reported by [`Object::error`].
     pub fn decode(key: &[u8], value: &[u8], revision: i64) -> Object {
-        let mut content = decode_content(value, key.starts_with(REGISTRY))
-            .unwrap_or_else(|error| Content::Undecodable(error, value.to_vec()));
-        let mut is_masked =
-            key.rsplit(|byte| *byte == b'/').skip(1).any(|it| it.eq_ignore_ascii_case(b"secrets"));
-        if let Content::Tree(_, tree) = &mut content {
+        let mut content = decode_content(value, key.starts_with(REGISTRY_PREFIX))
+            .unwrap_or_else(|error| ValueContent::Undecodable(error, value.to_vec()));
+
+        let mut is_masked = key
+            .rsplit(|byte| *byte == b'/')
+            .skip(1)
+            .any(|segment| segment.eq_ignore_ascii_case(b"secrets"));
+        if let ValueContent::Tree(_, tree) = &mut content {
             is_masked |= tree["kind"] == "Secret";
             // kube-apiserver does not store this field.
-            if is_of_kubernetes(tree) && tree["metadata"].is_object() {
+            if is_kubernetes_object(tree) && tree["metadata"].is_object() {
                 tree["metadata"]["resourceVersion"] = revision.to_string().into();
             }
             tree.sort_all_objects();
         }
-        Object { content, bytes: value.len(), is_masked }
+
+        Object { content, stored_len: value.len(), is_masked }
     }
 
-    /// Lifts the mask of a Secret.
+    /// Unmasks a Secret if `should_reveal` is true.
     #[must_use]
-    pub fn reveal(self, is_revealed: bool) -> Object {
-        Object { is_masked: self.is_masked && !is_revealed, ..self }
+    pub fn reveal(self, should_reveal: bool) -> Object {
+        Object { is_masked: self.is_masked && !should_reveal, ..self }
     }
 
-    /// Returns whether the content is hidden.
+    /// Returns whether there is hidden content that [`Object::reveal`] would show.
     pub fn is_masked(&self) -> bool {
         self.is_masked && self.encryption().is_none()
     }
 
-    /// Returns why the value is not the object that it should be.
+    /// Returns the reason why the value could not be decoded, if any.
     pub fn error(&self) -> Option<DecodeError> {
-        if let Content::Undecodable(error, _) = self.content { Some(error) } else { None }
+        if let ValueContent::Undecodable(error, _) = self.content { Some(error) } else { None }
     }
 
-    /// Returns provider and name of the key with which kube-apiserver has encrypted the value.
+    /// Returns the encryption provider and key name if kube-apiserver has encrypted the value.
     pub fn encryption(&self) -> Option<String> {
-        let Content::Encrypted(provider, key) = &self.content else { return None };
-        Some(format!("{provider}, key {key}"))
+        let ValueContent::Encrypted { provider, key_name } = &self.content else { return None };
+        Some(format!("{provider}, key {key_name}"))
     }
 
-    /// Returns kind and format, such as `ConfigMap v1, protobuf`.
+    /// Returns the kind and storage format, such as `ConfigMap v1, protobuf`.
     pub fn describe(&self) -> String {
         match &self.content {
-            Content::Tree(format, tree) => {
+            ValueContent::Tree(format, tree) => {
                 match (tree["kind"].as_str(), tree["apiVersion"].as_str()) {
                     (Some(kind), Some(version)) => {
                         printable(format!("{kind} {version}, {format}").as_bytes())
@@ -97,80 +111,95 @@ impl Object {
                     _ => (*format).to_owned(),
                 }
             }
-            Content::Encrypted(provider, key) => format!("encrypted: {provider}, key {key}"),
-            Content::Text(_) => "text".to_owned(),
-            Content::Binary(_) => "binary".to_owned(),
-            Content::Undecodable(error, _) => format!("undecodable: {error}"),
+            ValueContent::Encrypted { provider, key_name } => {
+                format!("encrypted: {provider}, key {key_name}")
+            }
+            ValueContent::Text(_) => "text".to_owned(),
+            ValueContent::Binary(_) => "binary".to_owned(),
+            ValueContent::Undecodable(error, _) => format!("undecodable: {error}"),
         }
     }
 
-    /// Returns the field manager that has written last.
+    /// Returns the field manager that most recently wrote the object.
+    // RENAME manager=last_field_manager
     pub fn manager(&self) -> Option<String> {
-        let Content::Tree(_, tree) = &self.content else { return None };
+        let ValueContent::Tree(_, tree) = &self.content else { return None };
         let managers =
-            tree["metadata"]["managedFields"].as_array().filter(|_| is_of_kubernetes(tree))?;
-        let newest = managers.iter().max_by_key(|entry| entry["time"].as_str())?;
-        Some(printable(newest["manager"].as_str()?.as_bytes()))
+            tree["metadata"]["managedFields"].as_array().filter(|_| is_kubernetes_object(tree))?;
+        let newest_entry = managers.iter().max_by_key(|entry| entry["time"].as_str())?;
+        Some(printable(newest_entry["manager"].as_str()?.as_bytes()))
     }
 
-    /// Removes what the API server sets itself, so that `kubectl apply` takes the object.
+    /// Removes the fields that the API server sets, so that `kubectl apply` accepts the object.
     #[must_use]
+    // RENAME for_apply=without_server_fields
     pub fn for_apply(mut self) -> Object {
-        self.remove("", &["status"]);
-        self.remove("/metadata", &["uid", "resourceVersion", "generation", "creationTimestamp"]);
+        self.remove_fields("", &["status"]);
+        self.remove_fields(
+            "/metadata",
+            &["uid", "resourceVersion", "generation", "creationTimestamp"],
+        );
         self.without_managed_fields()
     }
 
     /// Removes the field managers, as `kubectl get` does.
     #[must_use]
     pub fn without_managed_fields(mut self) -> Object {
-        self.remove("/metadata", &["managedFields"]);
+        self.remove_fields("/metadata", &["managedFields"]);
         self
     }
 
-    fn remove(&mut self, pointer: &str, names: &[&str]) {
-        if let Content::Tree(_, tree) = &mut self.content
-            && is_of_kubernetes(tree)
+    fn remove_fields(&mut self, pointer: &str, names: &[&str]) {
+        if let ValueContent::Tree(_, tree) = &mut self.content
+            && is_kubernetes_object(tree)
             && let Some(Value::Object(fields)) = tree.pointer_mut(pointer)
         {
             fields.retain(|name, _| !names.contains(&name.as_str()));
         }
     }
 
-    /// Returns the fields, a text, or bytes as base64. An encrypted value is null.
+    /// Returns the value as JSON: an object if it is structured, a string for text, base64 for
+    /// binary data, and null if it is encrypted.
+    // RENAME json=to_json
     pub fn json(&self) -> Value {
         match &self.content {
-            Content::Tree(_, tree) if self.is_masked => masked(tree),
-            Content::Tree(_, tree) => tree.clone(),
-            Content::Encrypted(..) => Value::Null,
-            _ if self.is_masked => mask_of(self.bytes),
-            Content::Text(text) => json!(text),
-            Content::Binary(bytes) | Content::Undecodable(_, bytes) => {
+            ValueContent::Tree(_, tree) if self.is_masked => mask_secret(tree),
+            ValueContent::Tree(_, tree) => tree.clone(),
+            ValueContent::Encrypted { .. } => Value::Null,
+            _ if self.is_masked => size_placeholder(self.stored_len),
+            ValueContent::Text(text) => json!(text),
+            ValueContent::Binary(bytes) | ValueContent::Undecodable(_, bytes) => {
                 json!(mainstay_types::base64::encode(bytes))
             }
         }
     }
 
-    /// Returns the fields as lines of JSON, or `None` for a value without fields. Unlike YAML, JSON
-    /// has no name or text that kubectl reads differently.
+    /// Returns pretty-printed JSON, or `None` if the value is not structured. Unlike YAML, JSON
+    /// has no unquoted strings that kubectl could interpret differently.
+    // RENAME json_text=to_pretty_json
     pub fn json_text(&self) -> Option<String> {
-        matches!(self.content, Content::Tree(..)).then(|| json_lines(&self.json()))
+        matches!(self.content, ValueContent::Tree(..)).then(|| format_pretty_json(&self.json()))
     }
 
-    /// Returns YAML (JSON if that needs escapes), the text, or a hexadecimal dump. The only control characters are newline and tab.
+    /// Formats the value as YAML, plain text or a hex dump. Falls back from YAML to JSON if a
+    /// character needs escaping. The result has no control characters except newline and tab.
+    // RENAME text=to_text
     pub fn text(&self) -> String {
-        let heading = format!("# {}, {} bytes\n", self.describe(), self.bytes);
-        printable_text(&match &self.content {
-            // YAML would read our escapes as text.
-            Content::Tree(..) => serde_saphyr::to_string(&self.json())
+        let heading = format!("# {}, {} bytes\n", self.describe(), self.stored_len);
+        let text = match &self.content {
+            // A YAML parser would read the escapes added by `printable_text` literally.
+            ValueContent::Tree(..) => serde_saphyr::to_string(&self.json())
                 .ok()
                 .filter(|yaml| printable_text(yaml) == *yaml)
-                .unwrap_or_else(|| json_lines(&self.json())),
-            Content::Encrypted(..) => heading,
+                .unwrap_or_else(|| format_pretty_json(&self.json())),
+            ValueContent::Encrypted { .. } => heading,
             _ if self.is_masked => heading,
-            Content::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
-            Content::Binary(bytes) | Content::Undecodable(_, bytes) => heading + &dump(bytes),
-        })
+            ValueContent::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
+            ValueContent::Binary(bytes) | ValueContent::Undecodable(_, bytes) => {
+                heading + &format_hex_dump(bytes)
+            }
+        };
+        printable_text(&text)
     }
 }
 
@@ -178,98 +207,112 @@ impl Object {
 ///
 /// Returns `None` unless the object is JSON or protobuf of a known kind, and the field's parent
 /// exists.
-pub fn with_field(stored: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
-    if let Some(envelope) = stored.strip_prefix(PROTOBUF) {
-        return Some([PROTOBUF, &protobuf::with_field(envelope, path, value)?].concat());
+pub fn with_field(stored_value: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
+    if let Some(envelope) = stored_value.strip_prefix(PROTOBUF_MAGIC) {
+        return Some([PROTOBUF_MAGIC, &protobuf::with_field(envelope, path, value)?].concat());
     }
 
-    let mut tree: Value = serde_json::from_slice(stored).ok()?;
+    let mut tree: Value = serde_json::from_slice(stored_value).ok()?;
     let (name, parents) = path.split_last()?;
     let parent = parents.iter().try_fold(&mut tree, |node, name| node.get_mut(name))?;
     parent.as_object_mut()?.insert((*name).to_owned(), value.clone());
     Some(tree.to_string().into_bytes())
 }
 
-fn json_lines(tree: &Value) -> String {
-    format!("{tree:#}").lines().map(|line| escape::in_json(line) + "\n").collect()
+fn format_pretty_json(tree: &Value) -> String {
+    format!("{tree:#}").lines().map(|line| escape::escape_json_line(line) + "\n").collect()
 }
 
-fn decode_content(value: &[u8], is_in_registry: bool) -> Result<Content, DecodeError> {
-    if let Some(rest) = value.strip_prefix(ENCRYPTED) {
-        // The form is PROVIDER:VERSION:KEY:DATA.
+fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, DecodeError> {
+    if let Some(payload) = value.strip_prefix(ENCRYPTED_MAGIC) {
+        // The payload has the form PROVIDER:VERSION:KEY:DATA.
         let parts: Vec<&[u8]> =
-            rest[..rest.len().min(256)].splitn(4, |byte| *byte == b':').collect();
-        let [provider, _, key, _] = parts[..] else { return Err(DecodeError::EncryptionHeader) };
-        return Ok(Content::Encrypted(printable(provider), printable(key)));
+            payload[..payload.len().min(256)].splitn(4, |byte| *byte == b':').collect();
+        let [provider, _, key_name, _] = parts[..] else {
+            return Err(DecodeError::EncryptionHeader);
+        };
+        return Ok(ValueContent::Encrypted {
+            provider: printable(provider),
+            key_name: printable(key_name),
+        });
     }
-    if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-        return Ok(Content::Tree("protobuf", protobuf::decode(envelope)?));
+    if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
+        return Ok(ValueContent::Tree("protobuf", protobuf::decode(envelope)?));
     }
-    if let Some(item) = value.strip_prefix(CBOR) {
-        return Ok(Content::Tree("CBOR", cbor::decode(item)?));
+    if let Some(item) = value.strip_prefix(CBOR_MAGIC) {
+        return Ok(ValueContent::Tree("CBOR", cbor::decode(item)?));
     }
+
     let json = value.trim_ascii_start().starts_with(b"{").then(|| serde_json::from_slice(value));
     match (json, str::from_utf8(value)) {
-        (Some(Ok(tree)), _) => Ok(Content::Tree("JSON", tree)),
-        // Skipping needs no recursion, and so has no limit of depth.
+        (Some(Ok(tree)), _) => Ok(ValueContent::Tree("JSON", tree)),
+        // `IgnoredAny` has no depth limit, so it distinguishes deep JSON from invalid JSON.
         (Some(Err(_)), _) if is_in_registry => match serde_json::from_slice(value) {
             Ok(serde::de::IgnoredAny) => Err(DecodeError::TooDeep),
             Err(_) => Err(DecodeError::Json),
         },
         _ if is_in_registry => Err(DecodeError::UnknownFormat),
-        (_, Ok(text)) if !text.contains('\0') => Ok(Content::Text(text.to_owned())),
-        _ => Ok(Content::Binary(value.to_vec())),
+        (_, Ok(text)) if !text.contains('\0') => Ok(ValueContent::Text(text.to_owned())),
+        _ => Ok(ValueContent::Binary(value.to_vec())),
     }
 }
 
-fn is_of_kubernetes(tree: &Value) -> bool {
+fn is_kubernetes_object(tree: &Value) -> bool {
     tree["apiVersion"].is_string() && tree["kind"].is_string()
 }
 
-/// Returns a Secret with the names of its fields, and the sizes of their values.
-fn masked(tree: &Value) -> Value {
-    let mut shown = mask_leaves(tree);
+/// Replaces values with placeholders that show only their size. Field names stay visible, as do
+/// the type and metadata of a Kubernetes Secret.
+fn mask_secret(tree: &Value) -> Value {
+    let mut masked_tree = mask_leaves(tree);
     if tree["kind"] == "Secret" {
         for name in ["apiVersion", "kind", "type", "immutable", "metadata"] {
-            tree.get(name).into_iter().for_each(|public| shown[name] = public.clone());
+            if let Some(public_value) = tree.get(name) {
+                masked_tree[name] = public_value.clone();
+            }
         }
-        // The annotation of `kubectl apply` repeats the data.
-        if let Some(annotations) = shown.pointer_mut("/metadata/annotations") {
+
+        // The last-applied-configuration annotation of `kubectl apply` contains the data too.
+        if let Some(annotations) = masked_tree.pointer_mut("/metadata/annotations") {
             *annotations = mask_leaves(annotations);
         }
+
         for (name, value) in tree["data"].as_object().into_iter().flatten() {
-            let digits = value.as_str().unwrap_or_default().trim_end_matches('=').len();
-            shown["data"][name] = mask_of(digits * 3 / 4);
+            let base64_len = value.as_str().unwrap_or_default().trim_end_matches('=').len();
+            masked_tree["data"][name] = size_placeholder(base64_len * 3 / 4);
         }
     }
-    shown
+    masked_tree
 }
 
 fn mask_leaves(tree: &Value) -> Value {
     match tree {
-        Value::Object(fields) => fields.iter().map(|(name, it)| (name, mask_leaves(it))).collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(name, value)| (name, mask_leaves(value))).collect()
+        }
         Value::Array(items) => items.iter().map(mask_leaves).collect(),
-        Value::String(text) => mask_of(text.len()),
+        Value::String(text) => size_placeholder(text.len()),
         Value::Null | Value::Bool(_) | Value::Number(_) => json!("<hidden>"),
     }
 }
 
-fn mask_of(bytes: usize) -> Value {
-    json!(format!("<{bytes} bytes hidden>"))
+fn size_placeholder(byte_count: usize) -> Value {
+    json!(format!("<{byte_count} bytes hidden>"))
 }
 
-/// Returns lines of offset, hexadecimal bytes and letters.
-fn dump(bytes: &[u8]) -> String {
-    let line = |(number, bytes): (usize, &[u8])| {
-        let digits: String = bytes.iter().map(|byte| format!(" {byte:02x}")).collect();
-        let letter = |byte: &u8| if (b' '..=b'~').contains(byte) { char::from(*byte) } else { '.' };
-        format!(
-            "{:06x} {digits:48}  {}\n",
-            number * 16,
-            bytes.iter().map(letter).collect::<String>()
-        )
-    };
-    let (shown, rest) = bytes.split_at(bytes.len().min(BINARY_BYTES_SHOWN));
-    let end = (!rest.is_empty()).then(|| format!("# and {} more bytes\n", rest.len()));
-    shown.chunks(16).enumerate().map(line).chain(end).collect()
+/// Formats 16 bytes per line: the offset, the bytes in hexadecimal, and the bytes as ASCII.
+fn format_hex_dump(bytes: &[u8]) -> String {
+    let (visible_bytes, omitted_bytes) = bytes.split_at(bytes.len().min(HEX_DUMP_BYTES_MAX));
+    let to_ascii = |byte: &u8| if (b' '..=b'~').contains(byte) { char::from(*byte) } else { '.' };
+
+    let mut lines = Vec::new();
+    for (index, chunk) in visible_bytes.chunks(16).enumerate() {
+        let hex: String = chunk.iter().map(|byte| format!(" {byte:02x}")).collect();
+        let ascii: String = chunk.iter().map(to_ascii).collect();
+        lines.push(format!("{:06x} {hex:48}  {ascii}\n", index * 16));
+    }
+    if !omitted_bytes.is_empty() {
+        lines.push(format!("# and {} more bytes\n", omitted_bytes.len()));
+    }
+    lines.concat()
 }

@@ -1,8 +1,8 @@
-//! Kubernetes' protobuf as the JSON that its API server would send.
+//! Converts protobuf-encoded Kubernetes objects to the JSON that the API server would return.
 //!
-//! `messages.txt` has a line for each message, and below it `NUMBER NAME TYPE [omit]` for each field.
-//! The name `=` puts the content of a field in the place of its message. `omit` leaves out a zero
-//! value, which Kubernetes always stores. `write_messages.go` makes the file.
+//! The schema is in `messages.txt`, which `write_messages.go` generates. It has one line per
+//! message, followed by a `NUMBER NAME TYPE [omit]` line per field. A field named `=` is inlined
+//! into its parent. `omit` drops zero values from the JSON; Kubernetes always stores them.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -14,218 +14,265 @@ use serde_json::{Map, Value, json};
 
 use crate::error::DecodeError::{self, Protobuf};
 
-/// Deepest nesting of messages. Pods have about ten levels.
+/// Maximum nesting depth of messages. A Pod has about ten levels.
 const DEPTH_MAX: usize = 64;
-/// A type that all kinds fit: each one begins with its metadata.
-const ANY_KIND: &str = "meta.k8s.io/v1.PartialObjectMetadata";
+/// The message type used for unknown kinds. It fits them all, since field 1 is always metadata.
+const FALLBACK_MESSAGE: &str = "meta.k8s.io/v1.PartialObjectMetadata";
 
-struct Field {
+struct FieldSchema {
     name: &'static str,
-    kind: &'static str,
+    /// A scalar or message name, prefixed with `[]` for a list or `{}` for a map.
+    type_name: &'static str,
     omits_zero: bool,
 }
 
-static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, Field>>> = LazyLock::new(|| {
-    let mut messages = BTreeMap::<_, BTreeMap<_, _>>::new();
-    let mut message = "";
-    for line in include_str!("../messages.txt").lines() {
-        let words: Vec<&str> = line.split(' ').collect();
-        if let ["", number, name, kind, ref rest @ ..] = words[..] {
-            let field = Field { name, kind, omits_zero: !rest.is_empty() };
-            let number = number.parse().expect("the generator writes numbers");
-            messages.entry(message).or_default().insert(number, field);
-        } else {
-            message = line;
+static MESSAGE_SCHEMAS: LazyLock<BTreeMap<&str, BTreeMap<u32, FieldSchema>>> =
+    LazyLock::new(|| {
+        let mut messages = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut message_name = "";
+        for line in include_str!("../messages.txt").lines() {
+            let columns: Vec<&str> = line.split(' ').collect();
+            if let ["", number, name, type_name, ref options @ ..] = columns[..] {
+                let field = FieldSchema { name, type_name, omits_zero: !options.is_empty() };
+                let number = number.parse().expect("messages.txt has valid field numbers");
+                messages.entry(message_name).or_default().insert(number, field);
+            } else {
+                message_name = line;
+            }
         }
-    }
-    messages
-});
+        messages
+    });
 
 /// The value of a field on the wire.
 #[derive(Clone, Copy)]
-enum Wire<'a> {
+enum WireValue<'a> {
     Number(i64),
     Bytes(&'a [u8]),
 }
 
-impl<'a> Wire<'a> {
-    fn number(self) -> Result<i64, DecodeError> {
-        if let Wire::Number(number) = self { Ok(number) } else { Err(Protobuf) }
+impl<'a> WireValue<'a> {
+    fn as_number(self) -> Result<i64, DecodeError> {
+        if let WireValue::Number(number) = self { Ok(number) } else { Err(Protobuf) }
     }
 
-    fn bytes(self) -> Result<&'a [u8], DecodeError> {
-        if let Wire::Bytes(bytes) = self { Ok(bytes) } else { Err(Protobuf) }
+    fn as_bytes(self) -> Result<&'a [u8], DecodeError> {
+        if let WireValue::Bytes(bytes) = self { Ok(bytes) } else { Err(Protobuf) }
     }
 
-    fn text(self) -> Result<String, DecodeError> {
-        Ok(String::from_utf8_lossy(self.bytes()?).into_owned())
+    fn to_text(self) -> Result<String, DecodeError> {
+        Ok(String::from_utf8_lossy(self.as_bytes()?).into_owned())
     }
 
     /// Returns the fields of a message with their numbers.
-    fn fields(self) -> Result<Vec<(u32, Wire<'a>)>, DecodeError> {
-        let mut rest = self.bytes()?;
+    fn parse_fields(self) -> Result<Vec<(u32, WireValue<'a>)>, DecodeError> {
+        let mut remaining_bytes = self.as_bytes()?;
         let mut fields = Vec::new();
-        while !rest.is_empty() {
-            let (number, wire_type) = decode_key(&mut rest).map_err(|_| Protobuf)?;
-            let mut varint = || decode_varint(&mut rest).map_err(|_| Protobuf);
+        while !remaining_bytes.is_empty() {
+            let (number, wire_type) = decode_key(&mut remaining_bytes).map_err(|_| Protobuf)?;
+            let mut read_varint = || decode_varint(&mut remaining_bytes).map_err(|_| Protobuf);
             let length = match wire_type {
                 WireType::Varint => {
-                    fields.push((number, Wire::Number(varint()?.cast_signed())));
+                    fields.push((number, WireValue::Number(read_varint()?.cast_signed())));
                     continue;
                 }
-                WireType::LengthDelimited => usize::try_from(varint()?).map_err(|_| Protobuf)?,
+                WireType::LengthDelimited => {
+                    usize::try_from(read_varint()?).map_err(|_| Protobuf)?
+                }
                 WireType::SixtyFourBit => 8,
                 WireType::ThirtyTwoBit => 4,
                 WireType::StartGroup | WireType::EndGroup => return Err(Protobuf),
             };
-            fields.push((number, Wire::Bytes(rest.split_off(..length).ok_or(Protobuf)?)));
+            fields.push((
+                number,
+                WireValue::Bytes(remaining_bytes.split_off(..length).ok_or(Protobuf)?),
+            ));
         }
         Ok(fields)
     }
 
-    /// Returns the fields 1 to `N` of a message.
-    fn first<const N: usize>(self) -> Result<[Option<Wire<'a>>; N], DecodeError> {
-        let fields = self.fields()?;
-        let field = |at: usize| fields.iter().rfind(|(number, _)| *number as usize == at + 1);
-        Ok(std::array::from_fn(|at| field(at).map(|(_, value)| *value)))
+    /// Returns fields 1 to `N` of a message. If a field occurs twice, the last value wins.
+    fn leading_fields<const N: usize>(self) -> Result<[Option<WireValue<'a>>; N], DecodeError> {
+        let fields = self.parse_fields()?;
+        let find_field =
+            |index: usize| fields.iter().rfind(|(number, _)| *number as usize == index + 1);
+        Ok(std::array::from_fn(|index| find_field(index).map(|(_, value)| *value)))
     }
 }
 
-/// Decodes the envelope `runtime.Unknown`, which has the type and the object.
+/// Decodes a `runtime.Unknown` envelope, which holds an object's type and its encoded fields.
 pub(crate) fn decode(envelope: &[u8]) -> Result<Value, DecodeError> {
-    let [Some(kind), Some(object)] = Wire::Bytes(envelope).first()? else { return Err(Protobuf) };
-    let [Some(version), Some(kind)] = kind.first()? else { return Err(Protobuf) };
-    let version = version.text()?;
-    let kind = kind.text()?;
-    let name = format!("{version}.{kind}");
-    let name = if MESSAGES.contains_key(name.as_str()) { &name } else { ANY_KIND };
-    let Value::Object(mut fields) = message(name, object, DEPTH_MAX)? else { return Err(Protobuf) };
+    let [Some(type_meta), Some(object)] = WireValue::Bytes(envelope).leading_fields()? else {
+        return Err(Protobuf);
+    };
+    let [Some(version), Some(kind)] = type_meta.leading_fields()? else { return Err(Protobuf) };
+    let version = version.to_text()?;
+    let kind = kind.to_text()?;
+
+    let type_name = format!("{version}.{kind}");
+    let message_name = if MESSAGE_SCHEMAS.contains_key(type_name.as_str()) {
+        &type_name
+    } else {
+        FALLBACK_MESSAGE
+    };
+    let Value::Object(mut fields) = decode_message(message_name, object, DEPTH_MAX)? else {
+        return Err(Protobuf);
+    };
+
     fields.insert("apiVersion".to_owned(), version.into());
     fields.insert("kind".to_owned(), kind.into());
     Ok(fields.into())
 }
 
-/// Sets a field of the object in an envelope.
+/// Returns a copy of `envelope` in which the object's field at `path` is set to `value`.
 pub(crate) fn with_field(envelope: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
     let object = decode(envelope).ok()?;
-    let mut kind = &*format!("{}.{}", object["apiVersion"].as_str()?, object["kind"].as_str()?);
+    let mut type_name =
+        &*format!("{}.{}", object["apiVersion"].as_str()?, object["kind"].as_str()?);
 
     // The object is the second field of the envelope.
-    let mut numbers = vec![2];
+    let mut field_numbers = vec![2];
     for name in path {
-        let (number, field) = MESSAGES.get(kind)?.iter().find(|(_, field)| field.name == *name)?;
-        numbers.push(*number);
-        kind = field.kind;
+        let (number, field) =
+            MESSAGE_SCHEMAS.get(type_name)?.iter().find(|(_, field)| field.name == *name)?;
+        field_numbers.push(*number);
+        type_name = field.type_name;
     }
-    replace(envelope, &numbers, value)
+    replace_field(envelope, &field_numbers, value)
 }
 
 /// Copies a message, and replaces the field at a path of field numbers.
-fn replace(message: &[u8], path: &[u32], value: &Value) -> Option<Vec<u8>> {
-    let (&target, inner_path) = path.split_first()?;
-    let mut field = Vec::new();
+fn replace_field(message: &[u8], path: &[u32], value: &Value) -> Option<Vec<u8>> {
+    let (&target_number, inner_path) = path.split_first()?;
+    let mut encoded_field = Vec::new();
     match (inner_path, value) {
-        ([], Value::String(text)) => encoding::string::encode(target, text, &mut field),
-        ([], Value::Bool(flag)) => encoding::bool::encode(target, flag, &mut field),
+        ([], Value::String(text)) => {
+            encoding::string::encode(target_number, text, &mut encoded_field)
+        }
+        ([], Value::Bool(flag)) => encoding::bool::encode(target_number, flag, &mut encoded_field),
         ([], _) => return None,
         _ => {
-            let fields = Wire::Bytes(message).fields().ok()?;
-            let (_, inner) = fields.iter().rfind(|(number, _)| *number == target)?;
-            let inner = replace(inner.bytes().ok()?, inner_path, value)?;
-            encoding::bytes::encode(target, &inner, &mut field);
+            let fields = WireValue::Bytes(message).parse_fields().ok()?;
+            let (_, old_child) = fields.iter().rfind(|(number, _)| *number == target_number)?;
+            let new_child = replace_field(old_child.as_bytes().ok()?, inner_path, value)?;
+            encoding::bytes::encode(target_number, &new_child, &mut encoded_field);
         }
     }
 
-    let mut copy = Vec::new();
-    let mut rest = message;
-    while !rest.is_empty() {
-        let start = rest;
-        let (number, wire_type) = decode_key(&mut rest).ok()?;
-        encoding::skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
-        if number == target {
-            copy.append(&mut field);
+    let mut output = Vec::new();
+    let mut remaining_bytes = message;
+    while !remaining_bytes.is_empty() {
+        let field_start = remaining_bytes;
+        let (number, wire_type) = decode_key(&mut remaining_bytes).ok()?;
+        encoding::skip_field(wire_type, number, &mut remaining_bytes, DecodeContext::default())
+            .ok()?;
+        if number == target_number {
+            output.append(&mut encoded_field);
         } else {
-            copy.extend(&start[..start.len() - rest.len()]);
+            output.extend(&field_start[..field_start.len() - remaining_bytes.len()]);
         }
     }
-    // Empty unless the message lacked the field.
-    copy.append(&mut field);
-    Some(copy)
+
+    // Add the field if the message lacked it. Otherwise `append` has already emptied the buffer.
+    output.append(&mut encoded_field);
+    Some(output)
 }
 
-fn message(name: &str, wire: Wire<'_>, depth: usize) -> Result<Value, DecodeError> {
-    let depth = depth.checked_sub(1).ok_or(DecodeError::TooDeep)?;
-    let known = MESSAGES.get(name);
-    let mut shown = Map::new();
-    for (number, wire) in wire.fields()? {
-        let Some(field) = known.and_then(|known| known.get(&number)) else {
-            let raw =
-                wire.number().map_or_else(|_| value("bytes", wire, depth), |it| Ok(it.into()))?;
-            push(shown.entry(format!("#{number}")).or_insert(json!([])), raw);
+fn decode_message(
+    name: &str,
+    wire_value: WireValue<'_>,
+    remaining_depth: usize,
+) -> Result<Value, DecodeError> {
+    let remaining_depth = remaining_depth.checked_sub(1).ok_or(DecodeError::TooDeep)?;
+    let schema = MESSAGE_SCHEMAS.get(name);
+
+    let mut object = Map::new();
+    for (number, wire_value) in wire_value.parse_fields()? {
+        let Some(field) = schema.and_then(|schema| schema.get(&number)) else {
+            // An unknown field is shown as a list under the name `#NUMBER`.
+            let raw_value = match wire_value {
+                WireValue::Number(integer) => integer.into(),
+                WireValue::Bytes(_) => decode_value("bytes", wire_value, remaining_depth)?,
+            };
+            push_to_array(object.entry(format!("#{number}")).or_insert(json!([])), raw_value);
             continue;
         };
-        if let Some(kind) = field.kind.strip_prefix("[]") {
-            push(shown.entry(field.name).or_insert(json!([])), value(kind, wire, depth)?);
-        } else if let Some(kind) = field.kind.strip_prefix("{}") {
-            let [key, item] = wire.first()?.map(|it| it.unwrap_or(Wire::Bytes(b"")));
-            shown.entry(field.name).or_insert(json!({}))[key.text()?] = value(kind, item, depth)?;
+
+        if let Some(item_type) = field.type_name.strip_prefix("[]") {
+            let item = decode_value(item_type, wire_value, remaining_depth)?;
+            push_to_array(object.entry(field.name).or_insert(json!([])), item);
+        } else if let Some(item_type) = field.type_name.strip_prefix("{}") {
+            let [key, encoded_item] =
+                wire_value.leading_fields()?.map(|part| part.unwrap_or(WireValue::Bytes(b"")));
+            let item = decode_value(item_type, encoded_item, remaining_depth)?;
+            object.entry(field.name).or_insert(json!({}))[key.to_text()?] = item;
         } else {
-            match value(field.kind, wire, depth)? {
-                Value::Object(inner) if field.name == "=" => shown.extend(inner),
+            match decode_value(field.type_name, wire_value, remaining_depth)? {
+                Value::Object(inlined_fields) if field.name == "=" => object.extend(inlined_fields),
                 Value::Null => {}
-                zero if field.omits_zero
-                    && [json!(""), json!(0), json!(false), json!({})].contains(&zero) => {}
-                item => drop(shown.insert(field.name.to_owned(), item)),
+                value
+                    if field.omits_zero
+                        && [json!(""), json!(0), json!(false), json!({})].contains(&value) => {}
+                value => {
+                    object.insert(field.name.to_owned(), value);
+                }
             }
         }
     }
-    let is_list = known
-        .and_then(|known| known.get(&1))
-        .is_some_and(|it| it.name == "=" && it.kind.starts_with("[]"));
-    Ok(if is_list { shown.remove("=").unwrap_or(json!([])) } else { shown.into() })
+
+    // A message that only wraps an inlined list becomes a JSON array.
+    let is_list = schema
+        .and_then(|schema| schema.get(&1))
+        .is_some_and(|field| field.name == "=" && field.type_name.starts_with("[]"));
+    Ok(if is_list { object.remove("=").unwrap_or(json!([])) } else { object.into() })
 }
 
-fn push(list: &mut Value, item: Value) {
+fn push_to_array(list: &mut Value, item: Value) {
     if let Value::Array(items) = list {
         items.push(item);
     }
 }
 
-fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, DecodeError> {
-    let number = |field: Option<Wire<'_>>| field.map_or(Ok(0), Wire::number);
-    let text = |field: Option<Wire<'_>>| field.map_or(Ok(String::new()), Wire::text);
-    Ok(match kind {
-        "string" => wire.text()?.into(),
-        "bytes" => base64::encode(wire.bytes()?).into(),
-        "int" => wire.number()?.into(),
-        "bool" => (wire.number()? != 0).into(),
-        "quantity" => text(wire.first::<1>()?[0])?.into(),
-        "intorstring" => match wire.first()? {
-            [Some(Wire::Number(1)), _, string] => text(string)?.into(),
-            [_, int, _] => number(int)?.into(),
+fn decode_value(
+    type_name: &str,
+    wire_value: WireValue<'_>,
+    remaining_depth: usize,
+) -> Result<Value, DecodeError> {
+    let number_or_zero = |field: Option<WireValue<'_>>| field.map_or(Ok(0), WireValue::as_number);
+    let text_or_empty =
+        |field: Option<WireValue<'_>>| field.map_or(Ok(String::new()), WireValue::to_text);
+
+    Ok(match type_name {
+        "string" => wire_value.to_text()?.into(),
+        "bytes" => base64::encode(wire_value.as_bytes()?).into(),
+        "int" => wire_value.as_number()?.into(),
+        "bool" => (wire_value.as_number()? != 0).into(),
+        "quantity" => text_or_empty(wire_value.leading_fields::<1>()?[0])?.into(),
+        "intorstring" => match wire_value.leading_fields()? {
+            [Some(WireValue::Number(1)), _, string] => text_or_empty(string)?.into(),
+            [_, int, _] => number_or_zero(int)?.into(),
         },
-        "json" => match wire.first()? {
-            [Some(raw)] => {
-                serde_json::from_slice(raw.bytes()?).or_else(|_| value("bytes", raw, depth))?
-            }
+        "json" => match wire_value.leading_fields()? {
+            [Some(raw_json)] => serde_json::from_slice(raw_json.as_bytes()?)
+                .or_else(|_| decode_value("bytes", raw_json, remaining_depth))?,
             [None] => Value::Null,
         },
         "duration" => {
-            let nanos = number(wire.first::<1>()?[0])?;
-            let length = format_duration(Duration::from_nanos(nanos.unsigned_abs()));
-            format!("{}{length}", if nanos < 0 { "-" } else { "" }).into()
+            let nanos = number_or_zero(wire_value.leading_fields::<1>()?[0])?;
+            let magnitude = format_duration(Duration::from_nanos(nanos.unsigned_abs()));
+            format!("{}{magnitude}", if nanos < 0 { "-" } else { "" }).into()
         }
-        "time" | "microtime" if wire.bytes()?.is_empty() => Value::Null,
+        "time" | "microtime" if wire_value.as_bytes()?.is_empty() => Value::Null,
         "time" | "microtime" => {
-            let [seconds, nanos] = wire.first()?;
-            let time = jiff::Timestamp::from_second(number(seconds)?).map_err(|_| Protobuf)?;
-            let fraction = if kind == "time" {
+            let [seconds, nanos] = wire_value.leading_fields()?;
+            let time =
+                jiff::Timestamp::from_second(number_or_zero(seconds)?).map_err(|_| Protobuf)?;
+            let fraction = if type_name == "time" {
                 String::new()
             } else {
-                format!(".{:06}", number(nanos)? / 1000)
+                format!(".{:06}", number_or_zero(nanos)? / 1000)
             };
             format!("{}{fraction}Z", time.strftime("%Y-%m-%dT%H:%M:%S")).into()
         }
-        name => message(name, wire, depth)?,
+        name => decode_message(name, wire_value, remaining_depth)?,
     })
 }
