@@ -1,4 +1,4 @@
-//! Checks a cluster or a snapshot, and names each fault with its cause and the next command.
+//! Checks a cluster or a snapshot, and reports each problem with its cause and a suggested fix.
 
 mod rules;
 #[cfg(test)]
@@ -18,18 +18,18 @@ use crate::storage::Storage;
 use crate::{Error, Member, Source, Span, State};
 use rules::RULES;
 
-/// Undecodable keys whose names are kept.
+/// Maximum number of undecodable keys that are reported by name.
 const UNDECODABLE_KEYS_MAX: usize = 100;
 
-/// The exit code if nothing was found, but something could not be checked.
+/// The exit code if no problem was found, but some checks could not be completed.
 pub const UNKNOWN_EXIT_CODE: u8 = 3;
 
-/// How urgent a finding is. The number is the exit code.
+/// How urgent a finding is. The discriminant is the exit code of `etcdctl doctor`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Somebody should look today.
+    /// The problem should be investigated within a day.
     Warning = 1,
-    /// Clients fail, or soon will.
+    /// Client requests are failing, or soon will.
     Critical = 2,
 }
 
@@ -40,24 +40,26 @@ impl Severity {
     }
 }
 
-/// One fault.
+/// A problem that a rule has detected.
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// The name of the rule, which docs/insight.md explains.
     pub rule: &'static str,
-    /// How urgent it is.
+    /// How urgent the problem is.
     pub severity: Severity,
-    /// What is wrong.
+    /// A sentence that describes the problem.
     pub problem: String,
-    /// Its cause.
+    /// An explanation of the likely cause.
+    // RENAME why=cause
     pub why: String,
-    /// A command, or what to do.
+    /// The command to run or the action to take next.
+    // RENAME next=next_step
     pub next: String,
 }
 
-/// What a rule needs of the source.
+/// The kind of data that a rule needs from the source.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Needs {
+enum RuleInput {
     Keys,
     Compaction,
     Members,
@@ -71,187 +73,205 @@ enum Needs {
     Values,
 }
 
-/// What a scan of all values has found.
+/// The result of reading and decoding all values.
 #[derive(Default)]
-struct Values {
-    /// The first keys, each with its error.
+struct ValueScan {
+    /// Up to [`UNDECODABLE_KEYS_MAX`] keys whose values cannot be decoded, with the errors.
     undecodable: Vec<(Bytes, String)>,
     undecodable_count: u64,
-    /// For each group, the number of values and one key by their encryption. `None` is plain text.
-    encryption: BTreeMap<Bytes, BTreeMap<Option<String>, (u64, Bytes)>>,
+    /// Usage by key group, and then by encryption key. `None` stands for unencrypted values.
+    encryption: BTreeMap<Bytes, BTreeMap<Option<String>, EncryptionUsage>>,
 }
 
-/// All that the rules know.
+/// The values in one key group that are encrypted in the same way.
+struct EncryptionUsage {
+    value_count: u64,
+    example_key: Bytes,
+}
+
+/// The data from which the rules compute their findings.
 #[derive(Default)]
-struct Facts {
-    now: i64,
+struct ClusterFacts {
+    /// The current time in milliseconds since the Unix epoch.
+    now_ms: i64,
     state: State,
     storage: Storage,
-    largest: Vec<pb::KeyRow>,
+    largest_keys: Vec<pb::KeyRow>,
+    /// Each group of watchers, with the name of the member that serves it.
     watchers: Vec<(String, pb::WatcherGroup)>,
     lacks_watchers: bool,
     leases: Option<pb::LeaseGroupsResponse>,
-    values: Option<Values>,
+    values: Option<ValueScan>,
 }
 
 /// The result of all rules.
 #[derive(Clone, Debug, Default)]
 pub struct Diagnosis {
-    /// The worst first.
+    /// The detected problems, most severe first.
     pub findings: Vec<Finding>,
-    /// The rules that had all their facts and found nothing.
+    /// The rules that had complete data and found no problem.
     pub passed: Vec<&'static str>,
-    /// The rules that apply, but whose facts could not be obtained, by the reason.
+    /// The rules that apply but whose data could not be fetched, grouped by reason.
     pub unknown: BTreeMap<String, Vec<&'static str>>,
-    /// The rules that do not apply to this source or were not requested, by what they need.
+    /// The rules that do not apply or were not requested, grouped by missing prerequisite.
     pub skipped: BTreeMap<&'static str, Vec<&'static str>>,
-    /// Facts that are no fault.
+    /// Additional information that does not affect the exit code.
     pub notes: Vec<String>,
 }
 
-/// Runs all rules. `reads_values` reads and decodes every value.
+/// Runs all rules. If `should_scan_values` is set, also reads and decodes every value.
 ///
 /// # Errors
-/// The source does not respond, or refuses the caller.
-pub async fn examine(source: &Source, reads_values: bool) -> Result<Diagnosis, Error> {
+/// Fails if the source does not respond or denies access.
+pub async fn examine(source: &Source, should_scan_values: bool) -> Result<Diagnosis, Error> {
     let state = source.state(Span::last(3600, 30)).await?;
     let has_leader = state.snapshot.is_some() || state.members.iter().any(Member::leads);
     let (watchers, has_all_watchers) = state.watchers().await;
-    let facts = Facts {
-        now: now(),
+
+    let facts = ClusterFacts {
+        now_ms: now(),
         storage: Storage::fetch(source, Bytes::new()).await?,
-        largest: source
+        largest_keys: source
             .keys(pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() })
             .await?
             .rows,
         watchers,
         lacks_watchers: !has_all_watchers,
-        // Upstream etcd waits for a leader.
+        // Without a leader, upstream etcd would block on the lease requests.
         leases: if has_leader { source.leases().await.ok() } else { None },
-        values: if reads_values { Some(read_values(source).await?) } else { None },
+        values: if should_scan_values { Some(scan_values(source).await?) } else { None },
         state,
     };
     Ok(facts.diagnose())
 }
 
-async fn read_values(source: &Source) -> Result<Values, Error> {
-    let mut values = Values::default();
+async fn scan_values(source: &Source) -> Result<ValueScan, Error> {
+    let mut values = ValueScan::default();
     source.scan(b"", &mut |kv| values.add(&kv.key, &kv.value)).await?;
-    values.encryption.retain(|_, kinds| kinds.keys().any(Option::is_some));
+    values.encryption.retain(|_, usages| usages.keys().any(Option::is_some));
     Ok(values)
 }
 
-impl Values {
+impl ValueScan {
     fn add(&mut self, key: &[u8], value: &[u8]) {
         let object = Object::decode(key, value, 0);
-        // kube-apiserver reads deeper values than our decoders do.
+        // kube-apiserver accepts deeper nesting than Mainstay's decoders, so `TooDeep` does
+        // not mean that the value is damaged.
         if let Some(error) = object.error().filter(|error| *error != DecodeError::TooDeep) {
             self.undecodable_count += 1;
             if self.undecodable.len() < UNDECODABLE_KEYS_MAX {
                 self.undecodable.push((Bytes::copy_from_slice(key), error.to_string()));
             }
         } else if key.starts_with(b"/registry/") || object.encryption().is_some() {
-            let kinds = self.encryption.entry(Bytes::copy_from_slice(group_of(key))).or_default();
-            kinds
-                .entry(object.encryption())
-                .or_insert_with(|| (0, Bytes::copy_from_slice(key)))
-                .0 += 1;
+            let usages = self.encryption.entry(Bytes::copy_from_slice(group_of(key))).or_default();
+            let usage = usages.entry(object.encryption()).or_insert_with(|| EncryptionUsage {
+                value_count: 0,
+                example_key: Bytes::copy_from_slice(key),
+            });
+            usage.value_count += 1;
         }
     }
 
     /// Returns a line for each group with encrypted values.
     fn encryption_lines(&self) -> impl Iterator<Item = String> {
-        self.encryption.iter().map(|(group, kinds)| {
-            let kind = |(name, (values, _)): (&Option<String>, &(u64, _))| {
-                format!("{} with {}", count(*values), name.as_deref().unwrap_or("no encryption"))
+        self.encryption.iter().map(|(group, usages)| {
+            let describe_usage = |(name, usage): (&Option<String>, &EncryptionUsage)| {
+                let encryption = name.as_deref().unwrap_or("no encryption");
+                format!("{} with {encryption}", count(usage.value_count))
             };
             format!(
                 "{} has {}.",
                 Cell::Prefix(group.clone()).text(),
-                kinds.iter().map(kind).collect::<Vec<_>>().join("; ")
+                usages.iter().map(describe_usage).collect::<Vec<_>>().join("; ")
             )
         })
     }
 }
 
-impl Facts {
-    /// Returns what a rule needs, if it is known not to apply to this source.
-    fn why_skipped(&self, needs: Needs) -> Option<&'static str> {
+impl ClusterFacts {
+    /// Returns the prerequisite for `input` that this source is known to lack, if any.
+    fn missing_prerequisite(&self, input: RuleInput) -> Option<&'static str> {
         let members = &self.state.members;
-        // A member that did not respond may run Mainstay, and may have any flag.
-        let is_off = |is_on: fn(&Member) -> bool| {
-            members.iter().all(|member| member.is_upstream || member.is_mainstay && !is_on(member))
+        // A member that did not respond might have the feature enabled, so it prevents a skip.
+        let is_disabled_everywhere = |is_enabled: fn(&Member) -> bool| {
+            members
+                .iter()
+                .all(|member| member.is_upstream || member.is_mainstay && !is_enabled(member))
         };
-        match needs {
-            Needs::Keys | Needs::Compaction | Needs::Leases => None,
-            Needs::Values => self.values.is_none().then_some("--values"),
+
+        match input {
+            RuleInput::Keys | RuleInput::Compaction | RuleInput::Leases => None,
+            RuleInput::Values => self.values.is_none().then_some("--values"),
             _ if members.is_empty() => Some("a running cluster"),
-            Needs::Members | Needs::Status | Needs::Metrics => None,
+            RuleInput::Members | RuleInput::Status | RuleInput::Metrics => None,
             _ if members.iter().all(|member| member.is_upstream) => {
                 Some("a member that runs Mainstay")
             }
-            Needs::Mainstay | Needs::Watchers => None,
-            Needs::Archive => {
-                is_off(|member| member.metrics.get("mainstay_archive_lag_seconds").is_some())
-                    .then_some("--archive-url")
-            }
-            Needs::Traffic => {
-                is_off(|member| member.activity.counts_requests).then_some("--insight")
-            }
+            RuleInput::Mainstay | RuleInput::Watchers => None,
+            RuleInput::Archive => is_disabled_everywhere(|member| {
+                member.metrics.get("mainstay_archive_lag_seconds").is_some()
+            })
+            .then_some("--archive-url"),
+            RuleInput::Traffic => is_disabled_everywhere(|member| member.activity.counts_requests)
+                .then_some("--insight"),
         }
     }
 
-    /// Returns why a rule that found nothing has not passed either.
-    fn why_unknown(&self, needs: Needs) -> Option<String> {
-        let silent_member = |has_reported: fn(&Member) -> bool| {
+    /// Returns why `input` is incomplete, if it is. A rule cannot pass on incomplete data.
+    fn missing_data_reason(&self, input: RuleInput) -> Option<String> {
+        let describe_missing_member = |has_reported: fn(&Member) -> bool| {
             let member = self.state.members.iter().find(|member| !has_reported(member))?;
             let reason = member.lack.as_deref().unwrap_or("no response");
             Some(format!("data of {} is missing ({reason})", member.name))
         };
-        match needs {
-            Needs::Keys | Needs::Members | Needs::Values => None,
-            Needs::Leases => self.leases.is_none().then(|| {
+
+        match input {
+            RuleInput::Keys | RuleInput::Members | RuleInput::Values => None,
+            RuleInput::Leases => self.leases.is_none().then(|| {
                 "the leases could not be listed, which needs a leader and root".to_owned()
             }),
-            Needs::Compaction => {
+            RuleInput::Compaction => {
                 let revision = self.state.db().and_then(|db| db.compact_revision);
                 revision.is_none().then(|| "the last compaction was not reported".to_owned())
             }
-            Needs::Status => silent_member(|member| member.status.is_some()),
-            Needs::Metrics => silent_member(|member| !member.metrics.is_empty()),
-            Needs::Watchers if self.lacks_watchers => {
+            RuleInput::Status => describe_missing_member(|member| member.status.is_some()),
+            RuleInput::Metrics => describe_missing_member(|member| !member.metrics.is_empty()),
+            RuleInput::Watchers if self.lacks_watchers => {
                 Some("a member did not report its watchers".to_owned())
             }
-            Needs::Mainstay | Needs::Archive | Needs::Traffic | Needs::Watchers => {
-                silent_member(|member| member.is_mainstay || member.is_upstream)
+            RuleInput::Mainstay | RuleInput::Archive | RuleInput::Traffic | RuleInput::Watchers => {
+                describe_missing_member(|member| member.is_mainstay || member.is_upstream)
             }
         }
     }
 
     fn diagnose(&self) -> Diagnosis {
         let mut diagnosis = Diagnosis::default();
-        for (rule, needs, check) in RULES {
-            if let Some(requirement) = self.why_skipped(*needs) {
-                diagnosis.skipped.entry(requirement).or_default().push(rule);
+        for (rule, input, check) in RULES {
+            if let Some(prerequisite) = self.missing_prerequisite(*input) {
+                diagnosis.skipped.entry(prerequisite).or_default().push(rule);
             } else if let Some(finding) = check(self) {
                 diagnosis.findings.push(Finding { rule, ..finding });
-            } else if let Some(reason) = self.why_unknown(*needs) {
+            } else if let Some(reason) = self.missing_data_reason(*input) {
                 diagnosis.unknown.entry(reason).or_default().push(rule);
             } else {
                 diagnosis.passed.push(rule);
             }
         }
+
         if self.state.members.iter().any(|member| member.is_mainstay) {
-            let upstream = self.state.members.iter().filter(|member| member.is_upstream);
-            diagnosis.notes.extend(upstream.map(|member| {
+            let upstream_members = self.state.members.iter().filter(|member| member.is_upstream);
+            diagnosis.notes.extend(upstream_members.map(|member| {
                 format!("The rules that need Mainstay do not cover {}.", member.name)
             }));
         }
+
         diagnosis.findings.sort_by_key(|finding| Reverse(finding.severity));
-        for values in self.values.iter() {
+        if let Some(values) = &self.values {
             diagnosis.notes.extend(values.encryption_lines());
-            let further = values.undecodable.iter().skip(1);
-            diagnosis.notes.extend(further.map(|(key, error)| {
+            // The finding itself names the first key.
+            let remaining_keys = values.undecodable.iter().skip(1);
+            diagnosis.notes.extend(remaining_keys.map(|(key, error)| {
                 format!("Also undecodable: {} ({error}).", Cell::Key(key.clone()).text())
             }));
         }
@@ -260,7 +280,8 @@ impl Facts {
 }
 
 impl Diagnosis {
-    /// Returns the worst severity, or else [`UNKNOWN_EXIT_CODE`], or else 0.
+    /// Returns the highest severity among the findings. Without findings, returns
+    /// [`UNKNOWN_EXIT_CODE`] if a check could not be completed, and 0 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self.findings.first() {
             Some(finding) => finding.severity as u8,
@@ -269,56 +290,78 @@ impl Diagnosis {
         }
     }
 
-    /// Returns the lines about the rules without a finding, and the notes.
+    /// Returns the notes, followed by a summary of the passed, unknown and skipped rules.
     pub fn footer(&self) -> Vec<String> {
-        let passed = format!("{} passed.", plural(self.passed.len() as u64, "check", "checks"));
-        let skipped = self
-            .skipped
-            .iter()
-            .map(|(lack, rules)| format!("Not checked without {lack}: {}.", rules.join(", ")));
-        let unknown = self
+        let passed_line =
+            format!("{} passed.", plural(self.passed.len() as u64, "check", "checks"));
+        let skipped_lines = self.skipped.iter().map(|(prerequisite, rules)| {
+            format!("Not checked without {prerequisite}: {}.", rules.join(", "))
+        });
+        let unknown_lines = self
             .unknown
             .iter()
             .map(|(reason, rules)| format!("Unknown, because {reason}: {}.", rules.join(", ")));
+
         self.notes
             .iter()
             .cloned()
-            .chain([passed])
-            .chain(unknown)
-            .chain(skipped)
+            .chain([passed_line])
+            .chain(unknown_lines)
+            .chain(skipped_lines)
             .map(|line| one_line(&line))
             .collect()
     }
 
-    /// Returns harmless lines, without a newline at the end.
+    /// Formats the diagnosis for a terminal, with control characters escaped and no final newline.
+    // RENAME text=to_text
     pub fn text(&self) -> String {
-        let finding = |it: &Finding| {
-            let [problem, why, next] = [&it.problem, &it.why, &it.next].map(|text| one_line(text));
+        let format_finding = |finding: &Finding| {
+            let problem = one_line(&finding.problem);
+            let cause = one_line(&finding.why);
+            let next_step = one_line(&finding.next);
             format!(
-                "{:<9} {problem} [{}]\n          Why:  {why}\n          Next: {next}",
-                it.severity.name().to_uppercase(),
-                it.rule
+                "{:<9} {problem} [{}]\n          Why:  {cause}\n          Next: {next_step}",
+                finding.severity.name().to_uppercase(),
+                finding.rule
             )
         };
+
         let verdict = if self.unknown.is_empty() {
             "No problems found."
         } else {
             "Some checks could not be completed."
         };
-        let none = self.findings.is_empty().then(|| verdict.to_owned());
+        let verdict_line = self.findings.is_empty().then(|| verdict.to_owned());
+
         self.findings
             .iter()
-            .map(finding)
-            .chain(none)
+            .map(format_finding)
+            .chain(verdict_line)
             .chain([self.footer().join("\n")])
             .collect::<Vec<_>>()
             .join("\n\n")
     }
 
-    /// Returns `findings`, `passed`, `unknown`, `skipped` and `notes`.
+    /// Returns a JSON object with `findings`, `passed`, `unknown`, `skipped` and `notes`.
+    // RENAME json=to_json
     pub fn json(&self) -> Value {
-        let finding = |it: &Finding| json!({ "rule": it.rule, "severity": it.severity.name(), "problem": it.problem, "why": it.why, "next": it.next });
-        let findings: Vec<_> = self.findings.iter().map(finding).collect();
-        json!({ "findings": findings, "passed": self.passed, "unknown": self.unknown, "skipped": self.skipped, "notes": self.notes })
+        let finding_to_json = |finding: &Finding| {
+            json!({
+                "rule": finding.rule,
+                "severity": finding.severity.name(),
+                "problem": finding.problem,
+                "why": finding.why,
+                "next": finding.next,
+            })
+        };
+        let findings: Vec<_> = self.findings.iter().map(finding_to_json).collect();
+
+        json!({
+            "findings": findings,
+            "passed": self.passed,
+            "unknown": self.unknown,
+            "skipped": self.skipped,
+            "notes": self.notes,
+        })
     }
 }

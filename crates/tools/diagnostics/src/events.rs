@@ -1,4 +1,4 @@
-//! The events of all members in one list, and the cause of each election.
+//! Merges the events of all members into one list, and determines the cause of each election.
 
 use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay};
@@ -7,77 +7,86 @@ use crate::report::{Cell, Report, duration, plural};
 use crate::slow::blame;
 use crate::{Member, State};
 
-/// Time before an election in which its cause is sought.
-const CAUSE_MILLIS: i64 = 15_000;
-/// A member that loses this much of a second has stalled.
-const STALL_MICROS: u64 = 500_000;
+/// How long before an election an event may still count as its cause.
+const ELECTION_CAUSE_WINDOW_MILLIS: i64 = 15_000;
+/// A member that is delayed this long within one second counts as stalled.
+const STALL_THRESHOLD_MICROS: u64 = 500_000;
 
-/// An event, in which names stand for the ids of members.
+/// An event prepared for display, with member IDs replaced by names.
 #[derive(Clone, Debug)]
+// RENAME Entry=ReportedEvent
 pub struct Entry {
-    /// Milliseconds since 1970.
+    /// The time of the event, in milliseconds since the Unix epoch.
     pub time: i64,
-    /// The name of the member that tells it, or of the new leader.
+    /// The name of the member that recorded the event or, for an election, of the winner.
     pub member: String,
-    /// The ID of that member.
+    /// The ID of the member named in `member`.
     member_id: u64,
     /// The ID of the member that the event is about, or 0.
     subject: u64,
     /// Whether this is an election caused by a startup, a shutdown or a leadership transfer.
     pub is_planned: bool,
-    /// The kind of the event.
+    /// The category of the event, such as an election or a membership change.
     pub kind: EventKind,
-    /// What has happened.
+    /// A short description of what happened.
     pub text: String,
     /// The fields of the log line, or the cause of an election.
     pub detail: String,
 }
 
 /// Returns the events, oldest first.
+// RENAME entries=collect_events
 pub fn entries(state: &State) -> Vec<Entry> {
-    let named = |text: &str| {
-        state
-            .members
-            .iter()
-            .fold(text.to_owned(), |text, it| text.replace(&format!("{:x}", it.id), &it.name))
+    let replace_ids_with_names = |text: &str| {
+        state.members.iter().fold(text.to_owned(), |text, member| {
+            text.replace(&format!("{:x}", member.id), &member.name)
+        })
     };
-    let mut all = Vec::new();
+
+    let mut events = Vec::new();
     for member in &state.members {
-        all.extend(member.activity.events.iter().map(|it| {
-            let again =
-                if it.repeats > 0 { format!(" ({} times)", it.repeats + 1) } else { String::new() };
+        events.extend(member.activity.events.iter().map(|event| {
+            let repeat_suffix = if event.repeats > 0 {
+                format!(" ({} times)", event.repeats + 1)
+            } else {
+                String::new()
+            };
             Entry {
-                time: it.time,
+                time: event.time,
                 member: member.name.clone(),
                 member_id: member.id,
-                subject: it.subject,
+                subject: event.subject,
                 is_planned: false,
-                kind: EventKind::from_name(&it.kind),
-                text: named(&it.text) + &again,
-                detail: named(&it.detail),
+                kind: EventKind::from_name(&event.kind),
+                text: replace_ids_with_names(&event.text) + &repeat_suffix,
+                detail: replace_ids_with_names(&event.detail),
             }
         }));
-        all.extend(stalls(member));
+        events.extend(collect_stall_events(member));
     }
-    all.sort_by_key(|entry| entry.time);
-    // Every member tells of an election, and of a change of members.
-    let mut told = std::collections::BTreeSet::new();
-    all.retain(|it| {
-        !matches!(it.kind, EventKind::Election | EventKind::Membership)
-            || told.insert((it.text.clone(), it.detail.clone()))
+    events.sort_by_key(|entry| entry.time);
+
+    // All members record each election and membership change, so keep only the first copy.
+    let mut seen_events = std::collections::BTreeSet::new();
+    events.retain(|event| match event.kind {
+        EventKind::Election | EventKind::Membership => {
+            seen_events.insert((event.text.clone(), event.detail.clone()))
+        }
+        _ => true,
     });
-    for at in 0..all.len() {
-        if all[at].kind == EventKind::Election {
-            let cause = election_cause(&all, at);
-            let election = &mut all[at];
-            election.is_planned = matches!(cause, Cause::Planned(_));
-            let (Cause::Planned(text) | Cause::Unplanned(text)) = cause;
+
+    for index in 0..events.len() {
+        if events[index].kind == EventKind::Election {
+            let cause = find_election_cause(&events, index);
+            let election = &mut events[index];
+            election.is_planned = matches!(cause, ElectionCause::Planned(_));
+            let (ElectionCause::Planned(text) | ElectionCause::Unplanned(text)) = cause;
             election.detail = text;
             election.member_id = election.subject;
             election.member = leader_name(state, election.subject);
         }
     }
-    all
+    events
 }
 
 fn leader_name(state: &State, id: u64) -> String {
@@ -89,15 +98,18 @@ fn leader_name(state: &State, id: u64) -> String {
     }
 }
 
-/// Joins the delays of a member that follow each other.
-fn stalls(member: &Member) -> Vec<Entry> {
-    let is_stall = |it: &&pb::Delay| it.micros >= STALL_MICROS && it.kind() != Delay::CpuWait;
+/// Merges each run of consecutive long delays of the same kind into one event.
+fn collect_stall_events(member: &Member) -> Vec<Entry> {
+    let is_stall = |delay: &&pb::Delay| {
+        delay.micros >= STALL_THRESHOLD_MICROS && delay.kind() != Delay::CpuWait
+    };
     let mut delays: Vec<&pb::Delay> = member.activity.delays.iter().filter(is_stall).collect();
-    delays.sort_by_key(|it| it.kind);
-    let entry = |run: &[&pb::Delay]| {
+    delays.sort_by_key(|delay| delay.kind);
+
+    let merge_delays = |run: &[&pb::Delay]| {
         let text = format!(
             "{} lost to {}",
-            duration(run.iter().map(|it| it.micros).sum()),
+            duration(run.iter().map(|delay| delay.micros).sum()),
             blame(run[0].kind(), member)
         );
         Entry {
@@ -111,84 +123,98 @@ fn stalls(member: &Member) -> Vec<Entry> {
             detail: String::new(),
         }
     };
+
     delays
         .chunk_by(|a, b| a.kind == b.kind && b.start.saturating_sub(a.end) < 1000)
-        .map(entry)
+        .map(merge_delays)
         .collect()
 }
 
 /// The cause of an election, with its description.
-enum Cause {
+enum ElectionCause {
     Planned(String),
     Unplanned(String),
 }
 
-fn election_cause(all: &[Entry], at: usize) -> Cause {
-    let previous = all[..at].iter().rfind(|entry| entry.kind == EventKind::Election);
-    let from = (all[at].time - CAUSE_MILLIS).max(previous.map_or(0, |entry| entry.time - 1000));
-    // A member learns of a lost peer, or of its own pause, a moment after the others have voted.
-    let window = &(from..all[at].time + 2000);
-    let nearby =
-        |kind| all.iter().filter(move |entry| entry.kind == kind && window.contains(&entry.time));
-    let old_leader = previous.filter(|election| election.member_id != 0);
-    let may_have_led = |id| old_leader.is_none_or(|leader| leader.member_id == id);
-    let on_leader = |kind| nearby(kind).find(|entry| may_have_led(entry.member_id));
+/// Infers the cause of the election at `events[index]` from the events around it.
+fn find_election_cause(events: &[Entry], index: usize) -> ElectionCause {
+    let previous_election = events[..index].iter().rfind(|entry| entry.kind == EventKind::Election);
+    let window_start = (events[index].time - ELECTION_CAUSE_WINDOW_MILLIS)
+        .max(previous_election.map_or(0, |entry| entry.time - 1000));
+    // The window extends past the election, because a member may notice a lost peer or its own
+    // pause only after the others have voted.
+    let window = &(window_start..events[index].time + 2000);
+    let events_in_window = |kind| {
+        events.iter().filter(move |entry| entry.kind == kind && window.contains(&entry.time))
+    };
 
-    if let Some(delay) = on_leader(EventKind::Delay) {
-        return Cause::Unplanned(format!("after {}", delay.text));
-    }
-    if let Some(stop) = on_leader(EventKind::Stop) {
-        return Cause::Planned(format!("when {} was stopped", stop.member));
-    }
-    if let Some(fault) = on_leader(EventKind::Stall).or_else(|| on_leader(EventKind::Disk)) {
-        return Cause::Unplanned(format!("after \"{}\" on {}", fault.text, fault.member));
-    }
-    if let Some(handover) = nearby(EventKind::Handover).next() {
-        return Cause::Planned(format!("when {} handed over", handover.member));
-    }
+    let old_leader = previous_election.filter(|election| election.member_id != 0);
+    let could_be_old_leader = |id| old_leader.is_none_or(|leader| leader.member_id == id);
+    let find_on_old_leader =
+        |kind| events_in_window(kind).find(|entry| could_be_old_leader(entry.member_id));
 
-    let loss = nearby(EventKind::Peer)
-        .find(|entry| may_have_led(entry.subject) || may_have_led(entry.member_id));
-    if let Some(start) = nearby(EventKind::Start).next()
-        && (previous.is_none() || loss.is_none())
+    if let Some(delay) = find_on_old_leader(EventKind::Delay) {
+        return ElectionCause::Unplanned(format!("after {}", delay.text));
+    }
+    if let Some(shutdown) = find_on_old_leader(EventKind::Stop) {
+        return ElectionCause::Planned(format!("when {} was stopped", shutdown.member));
+    }
+    if let Some(fault) =
+        find_on_old_leader(EventKind::Stall).or_else(|| find_on_old_leader(EventKind::Disk))
     {
-        return Cause::Planned(format!("when {} started", start.member));
+        return ElectionCause::Unplanned(format!("after \"{}\" on {}", fault.text, fault.member));
     }
-    Cause::Unplanned(match (loss, old_leader) {
-        (Some(loss), Some(leader)) if loss.subject == leader.member_id => {
-            format!("after {} lost its connection to {}", loss.member, leader.member)
+    if let Some(handover) = events_in_window(EventKind::Handover).next() {
+        return ElectionCause::Planned(format!("when {} handed over", handover.member));
+    }
+
+    let peer_loss = events_in_window(EventKind::Peer)
+        .find(|entry| could_be_old_leader(entry.subject) || could_be_old_leader(entry.member_id));
+    if let Some(startup) = events_in_window(EventKind::Start).next()
+        && (previous_election.is_none() || peer_loss.is_none())
+    {
+        return ElectionCause::Planned(format!("when {} started", startup.member));
+    }
+    ElectionCause::Unplanned(match (peer_loss, old_leader) {
+        (Some(peer_loss), Some(leader)) if peer_loss.subject == leader.member_id => {
+            format!("after {} lost its connection to {}", peer_loss.member, leader.member)
         }
-        (Some(loss), _) => format!("after {} lost a peer", loss.member),
+        (Some(peer_loss), _) => format!("after {} lost a peer", peer_loss.member),
         (None, _) => "for a reason that no member recorded".to_owned(),
     })
 }
 
-/// Lists the events, the newest first.
+/// Lists the events, newest first.
 pub fn report(state: &State) -> Report {
-    let entries = entries(state);
-    let when = state.span.event_words();
-    let elections: Vec<_> = entries.iter().filter(|it| it.kind == EventKind::Election).collect();
-    let sentence = match elections.last() {
-        Some(last) => format!(
-            "{} {when}. {} won the last one {}.",
+    let events = entries(state);
+    let span_text = state.span.event_words();
+    let elections: Vec<_> =
+        events.iter().filter(|event| event.kind == EventKind::Election).collect();
+    let summary = match elections.last() {
+        Some(last_election) => format!(
+            "{} {span_text}. {} won the last one {}.",
             plural(elections.len() as u64, "election", "elections"),
-            last.member,
-            last.detail
+            last_election.member,
+            last_election.detail
         ),
-        None => format!("The leader has not changed {when}."),
+        None => format!("The leader has not changed {span_text}."),
     };
-    let row = |it: &Entry| {
+
+    let build_row = |event: &Entry| {
         vec![
-            Cell::Time(it.time),
-            it.member.as_str().into(),
-            it.kind.name().into(),
-            it.text.as_str().into(),
-            it.detail.as_str().into(),
+            Cell::Time(event.time),
+            event.member.as_str().into(),
+            event.kind.name().into(),
+            event.text.as_str().into(),
+            event.detail.as_str().into(),
         ]
     };
-    let report = Report::new(sentence)
-        .with_rows(&["time", "member", "kind", "event", "detail"], entries.iter().rev().map(row));
-    if state.members.iter().any(|it| it.is_mainstay) {
+
+    let report = Report::new(summary).with_rows(
+        &["time", "member", "kind", "event", "detail"],
+        events.iter().rev().map(build_row),
+    );
+    if state.members.iter().any(|member| member.is_mainstay) {
         return report.with_notes(state.lacks("events"));
     }
     state.without_answer("events").unwrap_or(report)
@@ -199,8 +225,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn election_winner_and_cause_do_not_depend_on_wording() {
-        let event = |seconds: i64, kind: EventKind, subject| pb::Event {
+    fn election_winner_and_cause_do_not_depend_on_event_text() {
+        let build_event = |seconds: i64, kind: EventKind, subject| pb::Event {
             time: seconds * 1000,
             kind: kind.name().to_owned(),
             subject,
@@ -213,9 +239,9 @@ mod tests {
             ..Member::default()
         });
         members[1].activity.events = vec![
-            event(100, EventKind::Election, 0xa1),
-            event(200, EventKind::Peer, 0xa1),
-            event(201, EventKind::Election, 0xb2),
+            build_event(100, EventKind::Election, 0xa1),
+            build_event(200, EventKind::Peer, 0xa1),
+            build_event(201, EventKind::Election, 0xb2),
         ];
 
         let entries = entries(&State { members: members.into(), ..State::default() });

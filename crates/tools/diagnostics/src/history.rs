@@ -8,51 +8,60 @@ use tonic::Code;
 use crate::report::{Cell, Report, plural};
 use crate::{Error, Source};
 
-/// Changed fields that a row names.
-const CHANGES_SHOWN: usize = 3;
+/// Maximum number of changed fields listed in one row.
+const LISTED_CHANGES_MAX: usize = 3;
 
 /// One revision of a key.
 #[derive(Clone)]
+// RENAME Revision=DecodedRevision
 pub struct Revision {
-    /// Its number.
+    /// The revision at which the key was written or deleted.
     pub revision: i64,
     /// The value, or `None` for a deletion.
     pub object: Option<Object>,
-    /// Size of the value.
+    /// Size of the value in bytes.
     pub bytes: u64,
     /// Number of writes since the key was created; 0 for a deletion.
     pub version: i64,
-    /// Time and client, if a member remembers them.
+    /// The time and client of the write, if a member still has a record of it.
     pub writer: Option<pb::Writer>,
 }
 
 /// The newest revisions of a key.
 #[derive(Clone)]
+// RENAME History=DecodedKeyHistory
 pub struct History {
-    /// The key.
+    /// The key that the revisions belong to.
     pub key: Bytes,
-    /// The newest first. The last may be one more than was asked for, as the base of a comparison.
-    all: Vec<Revision>,
+    /// Newest first. May hold one entry beyond `limit`, so that the oldest revision shown has a
+    /// predecessor to be compared with.
+    revisions: Vec<Revision>,
     limit: usize,
     notes: Vec<String>,
 }
 
-/// Returns a note if some of the `wanted` revisions have no known client.
+/// Returns a note that explains why some revisions have no known client, if that is the case.
+// RENAME lack_of_writers=missing_writers_note
 pub(crate) fn lack_of_writers(
     source: &Source,
-    wanted: usize,
+    revision_count: usize,
     writers: &[pb::Writer],
 ) -> Option<String> {
-    let note = match () {
-        () if source.is_snapshot() => "A snapshot does not record times or clients.",
-        () if source.is_etcd() => "Upstream etcd does not report times or clients.",
-        () => {
-            "Members report the clients of recent writes only to root. Deletions by an \
-             expired lease have no client."
-        }
+    let has_unknown_client =
+        writers.is_empty() || writers.iter().any(|writer| writer.client.is_empty());
+    if revision_count == 0 || !has_unknown_client {
+        return None;
+    }
+
+    let note = if source.is_snapshot() {
+        "A snapshot does not record times or clients."
+    } else if source.is_etcd() {
+        "Upstream etcd does not report times or clients."
+    } else {
+        "Members report the clients of recent writes only to root. Deletions by an \
+         expired lease have no client."
     };
-    (wanted > 0 && (writers.is_empty() || writers.iter().any(|it| it.client.is_empty())))
-        .then(|| note.to_owned())
+    Some(note.to_owned())
 }
 
 fn is_compacted(error: &Error) -> bool {
@@ -60,28 +69,30 @@ fn is_compacted(error: &Error) -> bool {
 }
 
 impl History {
-    /// Fetches at most `limit` revisions. Secrets are masked unless `is_revealed`.
+    /// Fetches at most `limit` revisions. Secrets are masked unless `should_reveal` is set.
     ///
     /// # Errors
-    /// The caller may not read the key.
+    /// Fails if the source cannot be read or denies access to the key.
     pub async fn fetch(
         source: &Source,
         key: Bytes,
         limit: usize,
-        is_revealed: bool,
+        should_reveal: bool,
     ) -> Result<History, Error> {
-        let listed = source
+        let listing = source
             .revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
             .await?;
-        let mut all = Vec::<Revision>::new();
-        let mut next = 0;
-        while all.len() <= limit {
-            // Upstream etcd lists no revisions. Each value tells where to look for the one before.
-            if let Some(listed) = &listed {
-                let Some(it) = listed.revisions.get(all.len()) else { break };
-                if it.is_deletion {
-                    all.push(Revision {
-                        revision: it.revision,
+
+        let mut revisions = Vec::<Revision>::new();
+        let mut read_revision = 0;
+        while revisions.len() <= limit {
+            // Upstream etcd provides no listing. There, each value is found by reading just
+            // below the `mod_revision` of its successor.
+            if let Some(listing) = &listing {
+                let Some(entry) = listing.revisions.get(revisions.len()) else { break };
+                if entry.is_deletion {
+                    revisions.push(Revision {
+                        revision: entry.revision,
                         object: None,
                         bytes: 0,
                         version: 0,
@@ -89,106 +100,128 @@ impl History {
                     });
                     continue;
                 }
-                next = it.revision.max(listed.compact_revision);
+                // A value written before the compaction can only be read from that revision on.
+                read_revision = entry.revision.max(listing.compact_revision);
             }
-            let found = match source.get(&key, next).await {
-                Err(error) if is_compacted(&error) => None,
-                found => found?,
+
+            let kv = match source.get(&key, read_revision).await {
+                Ok(Some(kv)) => kv,
+                Ok(None) => break,
+                Err(error) if is_compacted(&error) => break,
+                Err(error) => return Err(error),
             };
-            let Some(kv) = found else { break };
-            let object = Some(Object::decode(&key, &kv.value, kv.mod_revision).reveal(is_revealed));
-            all.push(Revision {
+            let object =
+                Some(Object::decode(&key, &kv.value, kv.mod_revision).reveal(should_reveal));
+            revisions.push(Revision {
                 revision: kv.mod_revision,
                 object,
                 bytes: kv.value.len() as u64,
                 version: kv.version,
                 writer: None,
             });
-            next = (kv.mod_revision - 1).max(1);
+            read_revision = (kv.mod_revision - 1).max(1);
         }
-        let writers = source.writers(all.iter().take(limit).map(|it| it.revision).collect()).await;
-        all.iter_mut().for_each(|it| {
-            it.writer = writers.iter().find(|writer| writer.revision == it.revision).cloned()
-        });
-        let end = match all.last() {
-            Some(_) if all.len() > limit => Some("There are older revisions."),
+
+        let writers = source
+            .writers(revisions.iter().take(limit).map(|entry| entry.revision).collect())
+            .await;
+        for entry in &mut revisions {
+            entry.writer = writers.iter().find(|writer| writer.revision == entry.revision).cloned();
+        }
+
+        let truncation_note = match revisions.last() {
+            Some(_) if revisions.len() > limit => Some("There are older revisions."),
             Some(oldest) if oldest.version != 1 => Some("Older revisions are compacted."),
-            None if listed.is_none() => Some(
+            None if listing.is_none() => Some(
                 "Upstream etcd cannot look up a deleted key. To search a snapshot of it, pass \
                  --snapshot FILE.",
             ),
             _ => None,
         };
         let notes = [
-            end.map(str::to_owned),
-            lack_of_writers(source, all.len(), &writers),
+            truncation_note.map(str::to_owned),
+            lack_of_writers(source, revisions.len(), &writers),
             source.staleness(),
         ];
-        Ok(History { key, all, limit, notes: notes.into_iter().flatten().collect() })
+        Ok(History { key, revisions, limit, notes: notes.into_iter().flatten().collect() })
     }
 
-    /// Returns the revisions, the newest first, each with the value before it.
+    /// Returns the revisions, newest first, each paired with the previous value.
     pub fn revisions(&self) -> impl Iterator<Item = (&Revision, Option<&Object>)> {
-        let older = |at: usize| self.all.get(at + 1).and_then(|it| it.object.as_ref());
-        self.all.iter().take(self.limit).enumerate().map(move |(at, it)| (it, older(at)))
+        let previous_value =
+            |index: usize| self.revisions.get(index + 1).and_then(|entry| entry.object.as_ref());
+        self.revisions
+            .iter()
+            .take(self.limit)
+            .enumerate()
+            .map(move |(index, entry)| (entry, previous_value(index)))
     }
 
-    /// Returns the changed fields of each revision, or `None` where two values are not known.
+    /// Returns the changed fields of each revision, or `None` if the old or new value is missing.
     pub fn changes(&self) -> Vec<Option<Vec<Change>>> {
-        self.revisions().map(|(it, older)| Some(it.object.as_ref()?.changes(older?))).collect()
+        self.revisions()
+            .map(|(entry, previous_value)| Some(entry.object.as_ref()?.changes(previous_value?)))
+            .collect()
     }
 
-    fn sentence(&self, changes: &[Option<Vec<Change>>]) -> String {
-        let Some(newest) = self.all.first() else {
+    fn summarize(&self, changes: &[Option<Vec<Change>>]) -> String {
+        let Some(newest_revision) = self.revisions.first() else {
             return format!(
                 "{} does not exist and has no history.",
                 Cell::Key(self.key.clone()).text()
             );
         };
-        let Some(object) = &newest.object else {
-            return format!("The key was deleted at revision {}.", newest.revision);
+        let Some(object) = &newest_revision.object else {
+            return format!("The key was deleted at revision {}.", newest_revision.revision);
         };
-        let sentence = format!(
+
+        let summary = format!(
             "{}, written {}.",
             object.describe(),
-            plural(newest.version.unsigned_abs(), "time", "times")
+            plural(newest_revision.version.unsigned_abs(), "time", "times")
         );
-        let paths: Vec<Vec<&str>> = changes
+
+        // Count the latest writes that all changed the same fields.
+        let paths_by_write: Vec<Vec<&str>> = changes
             .iter()
             .flatten()
-            .map(|it| it.iter().map(|it| it.path.as_str()).collect())
+            .map(|write_changes| write_changes.iter().map(|change| change.path.as_str()).collect())
             .collect();
-        let writes = paths.iter().take_while(|it| Some(*it) == paths.first()).count();
-        match paths.first().map(Vec::as_slice) {
-            Some([]) if writes > 2 => {
-                format!("{sentence} The last {writes} writes changed nothing.")
+        let repeat_count = paths_by_write
+            .iter()
+            .take_while(|paths| Some(*paths) == paths_by_write.first())
+            .count();
+        match paths_by_write.first().map(Vec::as_slice) {
+            Some([]) if repeat_count > 2 => {
+                format!("{summary} The last {repeat_count} writes changed nothing.")
             }
-            Some([path]) if writes > 2 && !path.is_empty() => {
-                format!("{sentence} The last {writes} writes changed only {path}.")
+            Some([path]) if repeat_count > 2 && !path.is_empty() => {
+                format!("{summary} The last {repeat_count} writes changed only {path}.")
             }
-            _ => sentence,
+            _ => summary,
         }
     }
 
     /// Lists the revisions with their changes.
     pub fn report(&self) -> Report {
         let changes = self.changes();
-        let row = |((it, _), changes): ((&Revision, _), &Option<Vec<Change>>)| {
+        let build_row = |((entry, _), changes): ((&Revision, _), &Option<Vec<Change>>)| {
             let change = match changes {
-                Some(changes) => describe(changes),
-                None => match it.version {
+                Some(changes) => describe_changes(changes),
+                None => match entry.version {
                     0 => "deleted",
                     1 => "created",
                     _ => "",
                 }
                 .to_owned(),
             };
-            let time = it.writer.as_ref().map(|it| Cell::Time(it.time));
-            let client = it.writer.as_ref().map(|it| it.client.as_str());
-            let size = it.object.as_ref().map(|_| Cell::Bytes(it.bytes));
-            let manager = it.object.as_ref().and_then(Object::manager);
+
+            let time = entry.writer.as_ref().map(|writer| Cell::Time(writer.time));
+            let client = entry.writer.as_ref().map(|writer| writer.client.as_str());
+            let size = entry.object.as_ref().map(|_| Cell::Bytes(entry.bytes));
+            let manager = entry.object.as_ref().and_then(Object::manager);
             vec![
-                Cell::Revision(it.revision),
+                Cell::Revision(entry.revision),
                 time.into(),
                 size.into(),
                 client.into(),
@@ -196,23 +229,24 @@ impl History {
                 change.into(),
             ]
         };
+
         let columns = &["revision", "time", "size", "client", "manager", "change"];
-        Report::new(self.sentence(&changes))
-            .with_rows(columns, self.revisions().zip(&changes).map(row))
+        Report::new(self.summarize(&changes))
+            .with_rows(columns, self.revisions().zip(&changes).map(build_row))
             .with_notes(self.notes.clone())
     }
 }
 
-fn describe(changes: &[Change]) -> String {
-    let shown = changes
+fn describe_changes(changes: &[Change]) -> String {
+    let descriptions = changes
         .iter()
-        .take(CHANGES_SHOWN)
-        .map(|it| format!("{} {}", it.path, it.what).trim_start().to_owned());
-    let rest = (changes.len() > CHANGES_SHOWN)
-        .then(|| format!("and {} more", changes.len() - CHANGES_SHOWN));
+        .take(LISTED_CHANGES_MAX)
+        .map(|change| format!("{} {}", change.path, change.what).trim_start().to_owned());
+    let overflow_note = (changes.len() > LISTED_CHANGES_MAX)
+        .then(|| format!("and {} more", changes.len() - LISTED_CHANGES_MAX));
     if changes.is_empty() {
         "no field".to_owned()
     } else {
-        shown.chain(rest).collect::<Vec<_>>().join("; ")
+        descriptions.chain(overflow_note).collect::<Vec<_>>().join("; ")
     }
 }

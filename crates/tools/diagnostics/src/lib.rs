@@ -1,7 +1,11 @@
 //! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
 //!
-//! A [`Source`] fetches facts from Mainstay, from upstream etcd or from a snapshot file. The other
-//! modules turn facts into a [`Report`], which says what its source lacks.
+//! A [`Source`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The other
+//! modules turn that data into a [`Report`], whose notes say what the source could not provide.
+//! [`doctor`] checks the same data for known problems.
+//!
+//! The crate does not print anything, and knows nothing about command-line parsing or HTML.
+//! Start reading at [`Source`], then follow [`View::report`] to the individual reports.
 
 pub mod clients;
 pub mod doctor;
@@ -20,9 +24,10 @@ pub use report::{Cell, Report, Table, count, duration, one_line, shell_word, tim
 pub use source::{Error, Source};
 pub use state::{Db, Member, Span, State, all_requests};
 
-/// A list of `etcdctl top`.
+/// One of the tables that `etcdctl top` can show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is named after its rows")]
+#[expect(missing_docs, reason = "each variant is named after what its table lists")]
+// RENAME View=TopView
 pub enum View {
     Prefixes,
     Keys,
@@ -35,7 +40,7 @@ pub enum View {
 }
 
 impl View {
-    /// All lists with their names.
+    /// All views, with the names by which users select them.
     pub const ALL: [(View, &str); 8] = [
         (View::Prefixes, "prefixes"),
         (View::Keys, "keys"),
@@ -47,7 +52,7 @@ impl View {
         (View::Memory, "memory"),
     ];
 
-    /// Makes the list. If that fails, the report says why.
+    /// Builds the report for this view. If data cannot be fetched, the report explains why.
     pub async fn report(self, source: &Source, state: &State) -> Report {
         match self {
             View::Prefixes => traffic::prefixes(state),

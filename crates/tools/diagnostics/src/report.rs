@@ -1,4 +1,4 @@
-//! The form of all reports, and their output as text and as JSON.
+//! The structure that all reports share, and its formatting as text and as JSON.
 
 use bytes::Bytes;
 use mainstay_kube_objects::{printable, printable_text};
@@ -7,24 +7,27 @@ use mainstay_types::format_bytes;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
-/// Width of the bar of a share, in characters.
+/// Width of the bar drawn for a [`Cell::Share`], in characters.
 const BAR_WIDTH: usize = 16;
-/// A longer cell does not widen its column.
+/// Maximum width of a column. Longer cells overflow instead of widening it.
 const COLUMN_WIDTH_MAX: usize = 100;
 
-/// The answer to one question.
+/// A one-line summary, a table of details, and notes.
 #[derive(Clone, Debug, Default)]
+// RENAME Report=DiagnosticReport
 pub struct Report {
-    /// The answer in short. Like every text here, it needs [`one_line`] before it is shown.
+    /// The main result. Like the notes, it must be escaped with [`one_line`] before display.
+    // RENAME sentence=summary
     pub sentence: String,
-    /// The details, the most important row first.
+    /// The details, with the most important row first.
     pub table: Table,
-    /// What the source lacks, and what to do next.
+    /// Remarks about missing data, and suggested next steps.
     pub notes: Vec<String>,
 }
 
-/// Rows of cells.
+/// The column headings and rows of a report.
 #[derive(Clone, Debug, Default)]
+// RENAME Table=ReportTable
 pub struct Table {
     /// Headings in lower case.
     pub columns: &'static [&'static str],
@@ -32,36 +35,37 @@ pub struct Table {
     pub rows: Vec<Vec<Cell>>,
 }
 
-/// A value with its unit.
+/// A value in a table. The variant determines its unit and formatting.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Cell=ReportCell
 pub enum Cell {
     /// The source does not know the value.
     Unknown,
-    /// Words.
+    /// Free-form text.
     Text(String),
-    /// A whole key.
+    /// A complete key, as opposed to a prefix.
     Key(Bytes),
-    /// The beginning of keys.
+    /// A key prefix, which may be empty.
     Prefix(Bytes),
-    /// A number of things.
+    /// A count, shown with thousands separators.
     Count(u64),
-    /// A revision, which has no separators so that people can copy it.
+    /// A revision, shown without separators so that it can be pasted into a command.
     Revision(i64),
-    /// A size.
+    /// A size in bytes.
     Bytes(u64),
-    /// A change of size.
+    /// A change in size, in bytes.
     Growth(i64),
     /// Events per second.
     Rate(f64),
-    /// A duration.
+    /// A duration in microseconds.
     Micros(u64),
-    /// A part of 1.
+    /// A fraction, shown as a percentage (1.0 is 100%).
     Percent(f64),
-    /// A part of 1, with a bar.
+    /// A fraction, shown as a bar followed by a percentage.
     Share(f64),
-    /// Milliseconds since 1970.
+    /// A time in milliseconds since the Unix epoch.
     Time(i64),
-    /// The parts of a request's duration.
+    /// The time that a request spent in each stage.
     Stages(Vec<pb::Stage>),
 }
 
@@ -84,7 +88,8 @@ impl From<&str> for Cell {
 }
 
 impl Cell {
-    /// Returns one harmless line.
+    /// Formats the value as a single line with control characters escaped.
+    // RENAME text=to_text
     pub fn text(&self) -> String {
         match self {
             Cell::Unknown => "-".to_owned(),
@@ -103,68 +108,77 @@ impl Cell {
             Cell::Rate(rate) if *rate > 0.0 && *rate < 9.95 => format!("{rate:.1}"),
             Cell::Rate(rate) => count(rate.round() as u64),
             Cell::Micros(micros) => duration(*micros),
-            Cell::Percent(part) => format!("{:.0} %", part * 100.0),
-            Cell::Share(part) => {
-                let full = ((part * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
+            Cell::Percent(fraction) => format!("{:.0} %", fraction * 100.0),
+            Cell::Share(fraction) => {
+                let filled_width = ((fraction * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
                 format!(
                     "{}{} {:>3.0} %",
-                    "█".repeat(full),
-                    "░".repeat(BAR_WIDTH - full),
-                    part * 100.0
+                    "█".repeat(filled_width),
+                    "░".repeat(BAR_WIDTH - filled_width),
+                    fraction * 100.0
                 )
             }
             Cell::Time(millis) => time(*millis),
             Cell::Stages(stages) => {
-                let total: u64 = stages.iter().map(|it| it.micros).sum();
-                let large = stages.iter().filter(|it| it.micros >= total / 10);
-                large
-                    .map(|it| format!("{} {}", crate::slow::stage_name(it), duration(it.micros)))
+                let total_micros: u64 = stages.iter().map(|stage| stage.micros).sum();
+                let major_stages = stages.iter().filter(|stage| stage.micros >= total_micros / 10);
+                major_stages
+                    .map(|stage| {
+                        format!("{} {}", crate::slow::stage_name(stage), duration(stage.micros))
+                    })
                     .collect::<Vec<_>>()
                     .join(", ")
             }
         }
     }
 
-    /// Returns the value by which a column of numbers is sorted, or `None` for words.
+    /// Returns the value by which a numeric column is sorted, or `None` for other cells.
+    // RENAME number=as_number
     pub fn number(&self) -> Option<f64> {
         match self {
-            Cell::Count(it) | Cell::Bytes(it) | Cell::Micros(it) => Some(*it as f64),
-            Cell::Revision(it) | Cell::Growth(it) => Some(*it as f64),
-            Cell::Rate(it) | Cell::Percent(it) => Some(*it),
+            Cell::Count(value) | Cell::Bytes(value) | Cell::Micros(value) => Some(*value as f64),
+            Cell::Revision(value) | Cell::Growth(value) => Some(*value as f64),
+            Cell::Rate(value) | Cell::Percent(value) => Some(*value),
             _ => None,
         }
     }
 
+    // RENAME json=to_json
     fn json(&self) -> Value {
         match self {
             Cell::Unknown => Value::Null,
             Cell::Text(text) => json!(text),
             Cell::Key(key) | Cell::Prefix(key) => json!(printable(key)),
-            Cell::Count(it) | Cell::Bytes(it) => json!(it),
-            Cell::Revision(it) | Cell::Growth(it) => json!(it),
-            Cell::Rate(it) | Cell::Percent(it) | Cell::Share(it) => json!(it),
+            Cell::Count(value) | Cell::Bytes(value) => json!(value),
+            Cell::Revision(value) | Cell::Growth(value) => json!(value),
+            Cell::Rate(value) | Cell::Percent(value) | Cell::Share(value) => json!(value),
             Cell::Micros(micros) => json!(*micros as f64 / 1e6),
             Cell::Time(millis) => {
-                json!(jiff::Timestamp::from_millisecond(*millis).ok().map(|it| it.to_string()))
+                json!(
+                    jiff::Timestamp::from_millisecond(*millis)
+                        .ok()
+                        .map(|timestamp| timestamp.to_string())
+                )
             }
             Cell::Stages(stages) => stages
                 .iter()
-                .map(|it| (crate::slow::stage_name(it), it.micros as f64 / 1e6))
+                .map(|stage| (crate::slow::stage_name(stage), stage.micros as f64 / 1e6))
                 .collect(),
         }
     }
 }
 
 impl Table {
-    /// Returns whether a column has numbers, which line up at the right.
+    /// Returns whether a column contains numbers, and is therefore right-aligned.
     pub fn is_numeric(&self, column: usize) -> bool {
         self.rows.iter().any(|row| row[column].number().is_some())
     }
 
-    /// Returns the numbers of the columns in which some row has a value.
+    /// Returns the indexes of the columns in which at least one row has a value.
+    // RENAME known_columns=populated_columns
     pub fn known_columns(&self) -> Vec<usize> {
         (0..self.columns.len())
-            .filter(|at| self.rows.iter().any(|row| row[*at] != Cell::Unknown))
+            .filter(|column| self.rows.iter().any(|row| row[*column] != Cell::Unknown))
             .collect()
     }
 
@@ -174,23 +188,28 @@ impl Table {
         widths.fold(self.columns[column].len(), usize::max).min(COLUMN_WIDTH_MAX)
     }
 
-    /// Returns the headings and the rows, or nothing without rows.
+    /// Formats the headings and rows as aligned lines. An empty table yields no lines.
     pub fn lines(&self) -> Vec<String> {
         let layout: Vec<_> = self
             .known_columns()
             .into_iter()
-            .map(|at| (at, self.width(at), self.is_numeric(at)))
+            .map(|column| (column, self.width(column), self.is_numeric(column)))
             .collect();
-        let line = |text: &dyn Fn(usize) -> String| {
-            let padded = |(at, width, is_numeric): &(usize, usize, bool)| {
-                let text = text(*at);
-                let gap = " ".repeat(width.saturating_sub(text.width()));
-                if *is_numeric { gap + &text } else { text + &gap }
+
+        let format_line = |cell_text: &dyn Fn(usize) -> String| {
+            let pad_cell = |(column, width, is_numeric): &(usize, usize, bool)| {
+                let text = cell_text(*column);
+                let padding = " ".repeat(width.saturating_sub(text.width()));
+                if *is_numeric { padding + &text } else { text + &padding }
             };
-            layout.iter().map(padded).collect::<Vec<_>>().join("  ").trim_end().to_owned()
+            layout.iter().map(pad_cell).collect::<Vec<_>>().join("  ").trim_end().to_owned()
         };
-        let headings = (!layout.is_empty()).then(|| line(&|at| self.heading(at)));
-        headings.into_iter().chain(self.rows.iter().map(|row| line(&|at| row[at].text()))).collect()
+
+        let headings = (!layout.is_empty()).then(|| format_line(&|column| self.heading(column)));
+        headings
+            .into_iter()
+            .chain(self.rows.iter().map(|row| format_line(&|column| row[column].text())))
+            .collect()
     }
 
     /// Returns the heading of a column for a terminal.
@@ -218,48 +237,60 @@ impl Report {
         self
     }
 
-    /// Keeps the first rows, and notes the number of the others. 0 keeps all.
+    /// Truncates the table to `max_rows` and notes how many rows were removed. 0 means no limit.
     #[must_use]
-    pub fn limit(mut self, rows: usize) -> Report {
-        let hidden = self.table.rows.len().saturating_sub(rows);
-        if rows > 0 && hidden > 0 {
-            self.table.rows.truncate(rows);
+    pub fn limit(mut self, max_rows: usize) -> Report {
+        let hidden_rows = self.table.rows.len().saturating_sub(max_rows);
+        if max_rows > 0 && hidden_rows > 0 {
+            self.table.rows.truncate(max_rows);
             self.notes.insert(
                 0,
-                format!("{} not shown.", plural(hidden as u64, "more row is", "more rows are")),
+                format!(
+                    "{} not shown.",
+                    plural(hidden_rows as u64, "more row is", "more rows are")
+                ),
             );
         }
         self
     }
 
-    /// Returns harmless lines, without a newline at the end.
+    /// Formats the report for a terminal, with control characters escaped and no final newline.
+    // RENAME text=to_text
     pub fn text(&self) -> String {
         let notes: Vec<_> = self.notes.iter().map(|note| one_line(note)).collect();
-        let parts = [one_line(&self.sentence), self.table.lines().join("\n"), notes.join("\n")];
-        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
+        let sections = [one_line(&self.sentence), self.table.lines().join("\n"), notes.join("\n")];
+        sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Returns `summary`, `rows` and `notes`. Sizes are bytes, and durations seconds.
+    /// Returns a JSON object with `summary`, `rows` and `notes`. Sizes are in bytes and durations
+    /// in seconds.
+    // RENAME json=to_json
     pub fn json(&self) -> Value {
-        let names = || {
-            self.table.columns.iter().map(|it| it.replace("/s", " per second").replace(' ', "_"))
+        let field_names = || {
+            self.table
+                .columns
+                .iter()
+                .map(|heading| heading.replace("/s", " per second").replace(' ', "_"))
         };
         let rows: Vec<Value> = self
             .table
             .rows
             .iter()
-            .map(|row| names().zip(row.iter().map(Cell::json)).collect())
+            .map(|row| field_names().zip(row.iter().map(Cell::json)).collect())
             .collect();
+
         json!({ "summary": self.sentence, "rows": rows, "notes": self.notes })
     }
 }
 
-/// Returns a text as one line without control characters.
+/// Replaces newlines and tabs with spaces, and escapes other control characters.
+// RENAME one_line=sanitize_line
 pub fn one_line(text: &str) -> String {
     printable_text(text).replace(['\n', '\t'], " ")
 }
 
-/// Returns a number with a comma between its thousands.
+/// Formats a number with commas as thousands separators.
+// RENAME count=format_count
 pub fn count(number: u64) -> String {
     if number < 1000 {
         number.to_string()
@@ -268,16 +299,20 @@ pub fn count(number: u64) -> String {
     }
 }
 
-pub(crate) fn plural(number: u64, one: &str, more: &str) -> String {
-    format!("{} {}", count(number), if number == 1 { one } else { more })
+/// Formats `number` followed by the matching form of a phrase, such as `1 key` or `2 keys`.
+// RENAME plural=pluralize
+pub(crate) fn plural(number: u64, singular_form: &str, plural_form: &str) -> String {
+    format!("{} {}", count(number), if number == 1 { singular_form } else { plural_form })
 }
 
-/// Returns a part of a whole, which is 0 of nothing.
-pub(crate) fn share(part: u64, whole: u64) -> f64 {
-    part as f64 / whole.max(1) as f64
+/// Returns `part / total`. A total of 0 is treated as 1 to avoid dividing by zero.
+// RENAME share=fraction_of
+pub(crate) fn share(part: u64, total: u64) -> f64 {
+    part as f64 / total.max(1) as f64
 }
 
-/// Returns microseconds with two or three digits and a unit.
+/// Formats a duration in a unit that needs at most about three digits, such as `1.5 s`.
+// RENAME duration=format_micros
 pub fn duration(micros: u64) -> String {
     let seconds = micros as f64 / 1e6;
     match micros / 1000 {
@@ -291,25 +326,28 @@ pub fn duration(micros: u64) -> String {
     }
 }
 
-/// Returns the local time, with the date unless it is today's.
+/// Formats Unix milliseconds as local time. The date is omitted if it is today.
+// RENAME time=format_local_time
 pub fn time(millis: i64) -> String {
-    let Ok(at) = jiff::Timestamp::from_millisecond(millis) else { return "-".to_owned() };
-    let at = at.to_zoned_datetime(jiff::tz::TimeZone::system());
-    let now = jiff::ZonedDateTime::now();
-    at.strftime(if at.date() == now.date() { "%T" } else { "%F %T" }).to_string()
+    let Ok(timestamp) = jiff::Timestamp::from_millisecond(millis) else { return "-".to_owned() };
+    let local_time = timestamp.to_zoned_datetime(jiff::tz::TimeZone::system());
+    let is_today = local_time.date() == jiff::ZonedDateTime::now().date();
+    local_time.strftime(if is_today { "%T" } else { "%F %T" }).to_string()
 }
 
-/// Returns a key as one harmless word for a shell, so that people can copy a command.
+/// Quotes a key as a shell argument, so that a suggested command is safe to paste.
+// RENAME shell_word=shell_quote
 pub fn shell_word(key: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:+@".contains(byte);
-    let escaped = |byte: &u8| {
+    let escape_byte = |byte: &u8| {
         if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") }
     };
-    let word: String = key.iter().map(escaped).collect();
-    let word =
-        if key.iter().all(is_plain) && !key.is_empty() { word } else { format!("$'{word}'") };
-    // Otherwise the key would be a flag.
-    if key.starts_with(b"-") { format!("-- {word}") } else { word }
+    let escaped_key: String = key.iter().map(escape_byte).collect();
+    let needs_quotes = key.is_empty() || !key.iter().all(is_plain);
+    let argument = if needs_quotes { format!("$'{escaped_key}'") } else { escaped_key };
+
+    // Without `--`, a key that starts with a dash would be parsed as a flag.
+    if key.starts_with(b"-") { format!("-- {argument}") } else { argument }
 }
 
 #[cfg(test)]
@@ -317,12 +355,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_lines_up_and_no_control_byte_leaves_it() {
+    fn report_aligns_columns_and_escapes_control_characters() {
         let rows = [
             vec![Cell::Key("\x1b[2J".into()), Cell::Count(1_601_408), Cell::Unknown, "a\nb".into()],
             vec![Cell::Key("日本".into()), Cell::Count(7), Cell::Unknown, Cell::Unknown],
         ];
         let report = Report::new("\x07").with_rows(&["key", "writes/s", "unknown", "client"], rows);
+
         assert_eq!(
             report.text(),
             "\\x07\n\nKEY       WRITES/s  CLIENT\n\\x1b[2J  1,601,408  a b\n日本             7  -"
@@ -334,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_in_a_command_runs_nothing() {
+    fn shell_quote_escapes_metacharacters_and_leading_dash() {
         assert_eq!(shell_word(b"/registry/pods/"), "/registry/pods/");
         assert_eq!(shell_word(b"a';$(b)\n"), r"$'a\x27\x3b\x24\x28b\x29\x0a'");
         assert_eq!(shell_word(b"--reveal"), "-- --reveal");

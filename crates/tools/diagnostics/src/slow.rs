@@ -1,7 +1,7 @@
 //! Slow requests, and their causes.
 //!
-//! A member measures the stages of a request. The cause comes from the time that members have lost
-//! at the same moment, so it needs clocks that agree within a second.
+//! A member measures how long a request spends in each stage. The cause is inferred from the
+//! delays that members recorded at the same time, so their clocks must agree to within a second.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay, stage::Kind a
 use crate::report::{Cell, Report, plural, share};
 use crate::{Member, State};
 
-/// A read with a response of this size is slow by itself.
-const LARGE_BYTES: u64 = 1 << 20;
+/// A response of at least this size is enough to explain why a read was slow.
+const LARGE_RESPONSE_BYTES: u64 = 1 << 20;
 
-/// Returns the word for a stage.
+/// Returns the display name of a request stage.
 pub fn stage_name(stage: &pb::Stage) -> &'static str {
     match stage.kind() {
         Stage::Other => "other",
@@ -27,7 +27,8 @@ pub fn stage_name(stage: &pb::Stage) -> &'static str {
     }
 }
 
-/// Returns words for the time that a member has lost.
+/// Describes the cause of a member's delay, such as `the disk of m1`.
+// RENAME blame=describe_delay
 pub(crate) fn blame(kind: Delay, member: &Member) -> String {
     let name = &member.name;
     match kind {
@@ -39,115 +40,156 @@ pub(crate) fn blame(kind: Delay, member: &Member) -> String {
     }
 }
 
-fn end_of(slow: &pb::SlowRequest) -> i64 {
-    slow.start.saturating_add((slow.micros / 1000) as i64)
+fn end_time_ms(request: &pb::SlowRequest) -> i64 {
+    request.start.saturating_add((request.micros / 1000) as i64)
 }
 
-/// Returns the first of `kinds` by which a member has lost at least half of a request's duration.
-fn lost(member: &Member, slow: &pb::SlowRequest, kinds: &[Delay]) -> Option<String> {
-    let meanwhile = || {
-        member.activity.delays.iter().filter(|it| it.end >= slow.start && it.start <= end_of(slow))
+/// Describes the first of `kinds` whose delays on `member` add up to at least half of the
+/// request's duration.
+fn find_dominant_delay(
+    member: &Member,
+    request: &pb::SlowRequest,
+    kinds: &[Delay],
+) -> Option<String> {
+    let overlapping_delays = || {
+        member
+            .activity
+            .delays
+            .iter()
+            .filter(|delay| delay.end >= request.start && delay.start <= end_time_ms(request))
     };
-    let explains = |kind: &&Delay| {
-        // Short waits for a processor add up on any busy machine, and delay no single request much.
-        let counts = |it: &&pb::Delay| {
-            it.kind() == **kind
-                && (**kind != Delay::CpuWait || it.micros >= it.end.abs_diff(it.start) * 500)
+    let is_dominant = |kind: &&Delay| {
+        // Short CPU waits add up on any busy machine without delaying a single request much,
+        // so they count only if they take up at least half of their interval.
+        let is_relevant = |delay: &&pb::Delay| {
+            delay.kind() == **kind
+                && (**kind != Delay::CpuWait
+                    || delay.micros >= delay.end.abs_diff(delay.start) * 500)
         };
-        meanwhile().filter(counts).map(|it| it.micros).sum::<u64>() >= slow.micros / 2
+        overlapping_delays().filter(is_relevant).map(|delay| delay.micros).sum::<u64>()
+            >= request.micros / 2
     };
-    kinds.iter().find(explains).map(|kind| blame(*kind, member))
+    kinds.iter().find(is_dominant).map(|kind| blame(*kind, member))
 }
 
-fn cause(state: &State, member: &Member, slow: &pb::SlowRequest) -> String {
-    let is_large = |it: &pb::SlowRequest| it.response_bytes >= LARGE_BYTES;
-    let large = |it: &pb::SlowRequest| format!("large lists of {}", it.client);
-    let longest =
-        slow.stages.iter().max_by_key(|it| it.micros).map_or(Stage::Other, pb::Stage::kind);
-    if is_large(slow) && matches!(longest, Stage::Read | Stage::Queue) {
-        return large(slow);
+/// Describes the most likely reason why `request` was slow on `member`.
+fn explain_slow_request(state: &State, member: &Member, request: &pb::SlowRequest) -> String {
+    let is_large = |request: &pb::SlowRequest| request.response_bytes >= LARGE_RESPONSE_BYTES;
+    let describe_large_list =
+        |request: &pb::SlowRequest| format!("large lists of {}", request.client);
+    let longest_stage = request
+        .stages
+        .iter()
+        .max_by_key(|stage| stage.micros)
+        .map_or(Stage::Other, pb::Stage::kind);
+    if is_large(request) && matches!(longest_stage, Stage::Read | Stage::Queue) {
+        return describe_large_list(request);
     }
-    // A process that may not run is slow in every stage.
-    let found = lost(member, slow, &[Delay::Throttled, Delay::Paused]).or_else(|| match longest {
-        Stage::Disk => Some(blame(Delay::Disk, member)),
-        Stage::Apply => Some(blame(Delay::Apply, member)),
-        Stage::Quorum => Some(quorum_cause(state, member, slow)),
-        Stage::Queue | Stage::Read | Stage::Other => {
-            let mut meanwhile = member
-                .activity
-                .slow
-                .iter()
-                .filter(|it| end_of(it) >= slow.start && it.start <= end_of(slow));
-            meanwhile
-                .find(|it| is_large(it))
-                .map(large)
-                .or_else(|| lost(member, slow, &[Delay::CpuWait]))
-        }
-    });
-    found.unwrap_or_else(|| format!("\"{}\" itself", slow.operation))
+
+    // A throttled or paused process is slow in every stage, so check for that first.
+    let cause =
+        find_dominant_delay(member, request, &[Delay::Throttled, Delay::Paused]).or_else(|| {
+            match longest_stage {
+                Stage::Disk => Some(blame(Delay::Disk, member)),
+                Stage::Apply => Some(blame(Delay::Apply, member)),
+                Stage::Quorum => Some(explain_quorum_wait(state, member, request)),
+                Stage::Queue | Stage::Read | Stage::Other => {
+                    let mut concurrent_requests =
+                        member.activity.slow.iter().filter(|other_request| {
+                            end_time_ms(other_request) >= request.start
+                                && other_request.start <= end_time_ms(request)
+                        });
+                    concurrent_requests
+                        .find(|other_request| is_large(other_request))
+                        .map(describe_large_list)
+                        .or_else(|| find_dominant_delay(member, request, &[Delay::CpuWait]))
+                }
+            }
+        });
+    cause.unwrap_or_else(|| format!("\"{}\" itself", request.operation))
 }
 
-fn quorum_cause(state: &State, member: &Member, slow: &pb::SlowRequest) -> String {
-    let mut others: Vec<&Member> =
-        state.members.iter().filter(|it| it.id != member.id && !it.is_learner).collect();
-    others.sort_by_key(|it| !it.leads());
-    let is_election = |it: &pb::Event| {
-        it.kind == EventKind::Election.name() && (slow.start..=end_of(slow)).contains(&it.time)
+/// Describes why `request` waited for a quorum. The network is blamed if nothing else explains it.
+fn explain_quorum_wait(state: &State, member: &Member, request: &pb::SlowRequest) -> String {
+    let mut peers: Vec<&Member> =
+        state.members.iter().filter(|peer| peer.id != member.id && !peer.is_learner).collect();
+    // Check the leader first.
+    peers.sort_by_key(|peer| !peer.leads());
+
+    let is_election = |event: &pb::Event| {
+        event.kind == EventKind::Election.name()
+            && (request.start..=end_time_ms(request)).contains(&event.time)
     };
     let kinds = [Delay::Throttled, Delay::Paused, Delay::Disk];
-    let found = others.iter().find_map(|other| lost(other, slow, &kinds));
-    let found = found.or_else(|| {
-        member.activity.events.iter().any(is_election).then(|| "an election".to_owned())
-    });
-    let found = found.or_else(|| {
-        others.iter().chain([&member]).find_map(|it| lost(it, slow, &[Delay::CpuWait]))
-    });
-    let or_silent = if others.iter().any(|it| !it.is_mainstay) {
+    let cause = peers
+        .iter()
+        .find_map(|peer| find_dominant_delay(peer, request, &kinds))
+        .or_else(|| {
+            member.activity.events.iter().any(is_election).then(|| "an election".to_owned())
+        })
+        .or_else(|| {
+            peers
+                .iter()
+                .chain([&member])
+                .find_map(|candidate| find_dominant_delay(candidate, request, &[Delay::CpuWait]))
+        });
+
+    let caveat = if peers.iter().any(|peer| !peer.is_mainstay) {
         ", or a member that does not report its delays"
     } else {
         ""
     };
-    found.unwrap_or_else(|| format!("the network of {}{or_silent}", member.name))
+    cause.unwrap_or_else(|| format!("the network of {}{caveat}", member.name))
 }
 
-/// Lists the slow requests, the newest first.
+/// Lists the slow requests, newest first.
 pub fn report(state: &State) -> Report {
-    let mut all: Vec<_> = state
-        .members
-        .iter()
-        .flat_map(|member| {
-            member.activity.slow.iter().map(move |it| (member, it, cause(state, member, it)))
-        })
-        .collect();
-    all.sort_by_key(|(_, slow, _)| Reverse(slow.start));
-    let mut by_cause = BTreeMap::<&str, u64>::new();
-    all.iter().for_each(|(_, slow, cause)| *by_cause.entry(cause).or_default() += slow.micros);
-    let when = state.span.event_words();
-    let sentence = match by_cause.iter().max_by_key(|(_, micros)| **micros) {
+    let mut slow_requests: Vec<_> =
+        state
+            .members
+            .iter()
+            .flat_map(|member| {
+                member.activity.slow.iter().map(move |request| {
+                    (member, request, explain_slow_request(state, member, request))
+                })
+            })
+            .collect();
+    slow_requests.sort_by_key(|(_, request, _)| Reverse(request.start));
+
+    let mut micros_by_cause = BTreeMap::<&str, u64>::new();
+    for (_, request, cause) in &slow_requests {
+        *micros_by_cause.entry(cause).or_default() += request.micros;
+    }
+    let span_text = state.span.event_words();
+    let summary = match micros_by_cause.iter().max_by_key(|(_, micros)| **micros) {
         Some((cause, micros)) => {
-            let part = Cell::Percent(share(*micros, by_cause.values().sum()));
-            let slow = plural(all.len() as u64, "slow request", "slow requests");
-            format!("{} of the time of {slow} {when} was caused by {cause}.", part.text())
+            let percent = Cell::Percent(share(*micros, micros_by_cause.values().sum()));
+            let count_text = plural(slow_requests.len() as u64, "slow request", "slow requests");
+            format!(
+                "{} of the time of {count_text} {span_text} was caused by {cause}.",
+                percent.text()
+            )
         }
-        None => format!("No request took 100 ms or more {when}."),
+        None => format!("No request took 100 ms or more {span_text}."),
     };
-    let row = |(member, it, cause): &(&Member, &pb::SlowRequest, String)| {
+
+    let build_row = |(member, request, cause): &(&Member, &pb::SlowRequest, String)| {
         vec![
-            Cell::Time(it.start),
-            Cell::Micros(it.micros),
+            Cell::Time(request.start),
+            Cell::Micros(request.micros),
             cause.as_str().into(),
-            it.operation.as_str().into(),
-            if it.operation.starts_with("list") || it.operation == "count" {
-                Cell::Prefix(it.key.clone())
+            request.operation.as_str().into(),
+            if request.operation.starts_with("list") || request.operation == "count" {
+                Cell::Prefix(request.key.clone())
             } else {
-                (!it.key.is_empty()).then(|| Cell::Key(it.key.clone())).into()
+                (!request.key.is_empty()).then(|| Cell::Key(request.key.clone())).into()
             },
-            Cell::Stages(it.stages.clone()),
-            Cell::Bytes(it.request_bytes.max(it.response_bytes)),
+            Cell::Stages(request.stages.clone()),
+            Cell::Bytes(request.request_bytes.max(request.response_bytes)),
             member.name.as_str().into(),
-            it.client.as_str().into(),
-            it.error.as_str().into(),
-            it.trace_id.as_str().into(),
+            request.client.as_str().into(),
+            request.error.as_str().into(),
+            request.trace_id.as_str().into(),
         ]
     };
     let columns = &[
@@ -163,35 +205,43 @@ pub fn report(state: &State) -> Report {
         "error",
         "trace",
     ];
-    let report = || {
-        Report::new(sentence)
-            .with_rows(columns, all.iter().map(row))
+
+    let build_report = || {
+        Report::new(summary)
+            .with_rows(columns, slow_requests.iter().map(build_row))
             .with_notes(state.lacks("slow requests"))
     };
-    state.without_answer("slow requests").unwrap_or_else(report)
+    state.without_answer("slow requests").unwrap_or_else(build_report)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn cause_with(stage: Stage, response_bytes: u64, delays: [Option<(Delay, u64)>; 2]) -> String {
-        let member = |id: u64| {
-            let delay = |(kind, millis): (Delay, u64)| pb::Delay {
+    /// Explains a request on `m0` that spent 200 ms in `stage`. `delays` gives the delay of `m0`
+    /// and of `m1` at that time, in milliseconds.
+    fn explain_scenario(
+        stage: Stage,
+        response_bytes: u64,
+        delays: [Option<(Delay, u64)>; 2],
+    ) -> String {
+        let build_member = |id: u64| {
+            let build_delay = |(kind, millis): (Delay, u64)| pb::Delay {
                 kind: kind.into(),
                 start: 1000,
                 end: 2000,
                 micros: millis * 1000,
             };
             let activity = pb::ActivityResponse {
-                delays: delays[id as usize].map(delay).into_iter().collect(),
+                delays: delays[id as usize].map(build_delay).into_iter().collect(),
                 ..Default::default()
             };
             Member { id, name: format!("m{id}"), activity, is_mainstay: true, ..Member::default() }
         };
-        let state = State { members: (0..2).map(member).collect(), ..State::default() };
+        let state = State { members: (0..2).map(build_member).collect(), ..State::default() };
+
         let stages = vec![pb::Stage { kind: stage.into(), micros: 200_000 }];
-        let slow = pb::SlowRequest {
+        let request = pb::SlowRequest {
             start: 1500,
             micros: 200_000,
             client: "app".into(),
@@ -199,24 +249,24 @@ mod tests {
             stages,
             ..Default::default()
         };
-        cause(&state, &state.members[0], &slow)
+        explain_slow_request(&state, &state.members[0], &request)
     }
 
     #[test]
-    fn the_longest_stage_and_the_delays_of_the_moment_name_the_cause() {
-        assert_eq!(cause_with(Stage::Disk, 0, [None; 2]), "the disk of m0");
+    fn slow_request_cause_depends_on_longest_stage_and_concurrent_delays() {
+        assert_eq!(explain_scenario(Stage::Disk, 0, [None; 2]), "the disk of m0");
         assert_eq!(
-            cause_with(Stage::Disk, 0, [Some((Delay::Throttled, 800)), None]),
+            explain_scenario(Stage::Disk, 0, [Some((Delay::Throttled, 800)), None]),
             "the CPU limit of m0"
         );
         assert_eq!(
-            cause_with(Stage::Quorum, 0, [None, Some((Delay::Disk, 300))]),
+            explain_scenario(Stage::Quorum, 0, [None, Some((Delay::Disk, 300))]),
             "the disk of m1"
         );
         assert_eq!(
-            cause_with(Stage::Quorum, 0, [Some((Delay::CpuWait, 300)), None]),
+            explain_scenario(Stage::Quorum, 0, [Some((Delay::CpuWait, 300)), None]),
             "the network of m0"
         );
-        assert_eq!(cause_with(Stage::Read, 9 << 20, [None; 2]), "large lists of app");
+        assert_eq!(explain_scenario(Stage::Read, 9 << 20, [None; 2]), "large lists of app");
     }
 }

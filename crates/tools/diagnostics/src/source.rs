@@ -1,7 +1,8 @@
 //! Fetches keys, sizes and leases from a cluster or a snapshot.
 //!
-//! Mainstay's members respond to the calls of `mainstaypb.Insight`. For upstream etcd the same
-//! responses are made from ordinary reads, which pause so that other clients are served.
+//! Mainstay members serve this data through the `mainstaypb.Insight` service. For upstream etcd,
+//! the same responses are built from ordinary range reads, with pauses between pages to leave
+//! capacity for other clients.
 
 mod members;
 
@@ -22,42 +23,47 @@ use tonic::{Code, Status};
 use crate::{Db, Span, State};
 pub(crate) use members::within;
 
-/// Size that a page of a scan aims at, and the range of its number of keys.
-const PAGE_BYTES: usize = 4 << 20;
-const PAGE_KEYS: (usize, usize) = (20, 10_000);
-/// Time for which the result of a scan of upstream etcd is used again.
-const SCAN_LIFETIME: Duration = Duration::from_secs(120);
-/// Time after which a read no longer waits for a quorum.
+/// The response size that a scan aims for when it chooses the limit of the next page.
+const TARGET_PAGE_BYTES: usize = 4 << 20;
+const PAGE_KEYS_MIN: usize = 20;
+const PAGE_KEYS_MAX: usize = 10_000;
+/// How long the result of scanning upstream etcd is reused.
+const SCAN_CACHE_TTL: Duration = Duration::from_secs(120);
+/// How long a read waits for a quorum before it falls back to the member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a source has no answer.
+/// An error from fetching data from a [`Source`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A member has refused a call, or has not responded.
+    /// A member rejected the call or did not respond.
     #[error("{}", .0.message())]
     Call(#[from] Status),
-    /// A snapshot cannot be read, or lacks the revision.
+    /// The snapshot cannot be read or does not contain the requested revision.
     #[error(transparent)]
     Snapshot(#[from] mainstay_mvcc::MvccError),
-    /// A row of a snapshot is no key with a value.
+    /// A row of the snapshot is not a valid `KeyValue` message.
     #[error("a key of the snapshot cannot be decoded")]
+    // RENAME Row=InvalidRow
     Row,
 }
 
-/// A cluster or a snapshot.
+/// The running cluster or snapshot file from which reports get their data.
+// RENAME Source=ReportSource
 pub struct Source {
-    kind: Kind,
-    /// Whether the member has turned out to be upstream etcd.
+    kind: SourceKind,
+    /// Whether the last `Insight` call showed that the member runs upstream etcd.
+    // RENAME is_etcd=is_upstream
     is_etcd: AtomicBool,
-    /// Whether the last read of the present has done without a quorum.
+    /// Whether the last read at the current revision was not confirmed by a quorum.
     is_stale: AtomicBool,
-    /// The last scans of upstream etcd. Only one runs at a time.
-    listing: tokio::sync::Mutex<Option<Listing>>,
-    leases: Mutex<Option<(Instant, pb::LeaseGroupsResponse)>>,
-    progress: Box<dyn Fn(u64, u64) + Send + Sync>,
+    /// The last key scan of upstream etcd. The lock is held during a scan, so only one runs.
+    cached_keys: tokio::sync::Mutex<Option<CachedKeyScan>>,
+    /// The last lease scan of upstream etcd, and when it finished.
+    cached_leases: Mutex<Option<(Instant, pb::LeaseGroupsResponse)>>,
+    on_progress: Box<dyn Fn(u64, u64) + Send + Sync>,
 }
 
-enum Kind {
+enum SourceKind {
     Cluster(Box<members::Cluster>),
     Snapshot {
         view: Arc<View>,
@@ -67,27 +73,30 @@ enum Kind {
     },
 }
 
-struct Listing {
-    made: Instant,
+/// The live keys under `prefix`, without their values.
+struct CachedKeyScan {
+    scanned_at: Instant,
     prefix: Bytes,
     keys: Vec<(Box<[u8]>, KeySummary)>,
 }
 
 impl Source {
-    /// Reads from the cluster that `client` has reached at one of `endpoints`. Each call has
-    /// `timeout`.
+    /// Creates a source for the cluster at `endpoints`, to which `client` is already connected.
+    /// `timeout` applies to each call.
+    // RENAME cluster=from_cluster
     pub fn cluster(
         client: Client,
         endpoints: Vec<String>,
         options: Options,
         timeout: Duration,
     ) -> Source {
-        Source::new(Kind::Cluster(Box::new(members::Cluster::new(
+        Source::new(SourceKind::Cluster(Box::new(members::Cluster::new(
             client, endpoints, options, timeout,
         ))))
     }
 
-    /// Reads from a snapshot that `machine` has opened.
+    /// Creates a source for the snapshot that `machine` has opened.
+    // RENAME snapshot=from_snapshot
     pub fn snapshot(machine: &Machine) -> Source {
         let view = machine.view();
         let backend = machine.backend();
@@ -98,94 +107,100 @@ impl Source {
             revision: view.revision(),
             compact_revision: Some(view.compact_revision()),
         };
+
         let leases = mainstay_insight::lease_groups(machine.leases());
         let alarms = machine.alarms().list(0);
-        Source::new(Kind::Snapshot { view, db, leases, alarms })
+        Source::new(SourceKind::Snapshot { view, db, leases, alarms })
     }
 
-    fn new(kind: Kind) -> Source {
-        let (is_etcd, is_stale) = Default::default();
+    fn new(kind: SourceKind) -> Source {
         Source {
             kind,
-            is_etcd,
-            is_stale,
-            listing: None.into(),
-            leases: None.into(),
-            progress: Box::new(|_, _| {}),
+            is_etcd: AtomicBool::new(false),
+            is_stale: AtomicBool::new(false),
+            cached_keys: None.into(),
+            cached_leases: None.into(),
+            on_progress: Box::new(|_, _| {}),
         }
     }
 
-    /// Has scans report how many of how many keys or leases they have read.
+    /// Sets a callback that receives the number of keys or leases scanned so far, and the total.
     #[must_use]
-    pub fn with_progress(self, progress: impl Fn(u64, u64) + Send + Sync + 'static) -> Source {
-        Source { progress: Box::new(progress), ..self }
+    pub fn with_progress(self, on_progress: impl Fn(u64, u64) + Send + Sync + 'static) -> Source {
+        Source { on_progress: Box::new(on_progress), ..self }
     }
 
     /// Returns whether the source is a snapshot.
     pub fn is_snapshot(&self) -> bool {
-        matches!(self.kind, Kind::Snapshot { .. })
+        matches!(self.kind, SourceKind::Snapshot { .. })
     }
 
-    /// Returns whether the last response about keys came from upstream etcd, which tells nothing
-    /// about history and deleted keys.
+    /// Returns whether the last response about keys came from upstream etcd, which does not
+    /// report history or deleted keys.
+    // RENAME is_etcd=is_upstream
     pub fn is_etcd(&self) -> bool {
         self.is_etcd.load(Ordering::Relaxed)
     }
 
-    /// Waits until the member has all acknowledged writes, unless no quorum responds. `key` is any
-    /// that the caller may read.
-    async fn catch_up(&self, key: &[u8]) {
-        let Kind::Cluster(cluster) = &self.kind else { return };
+    /// Waits until the member has applied all acknowledged writes, by making a linearizable read
+    /// of `key`. Marks the source as stale if that fails, so the caller needs access to `key`.
+    async fn wait_until_up_to_date(&self, key: &[u8]) {
+        let SourceKind::Cluster(cluster) = &self.kind else { return };
         let request =
             api::RangeRequest { key: prefix_range(key).0, count_only: true, ..Default::default() };
-        let confirmed = within(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
-        self.is_stale.store(confirmed.is_err(), Ordering::Relaxed);
+        let quorum_result = within(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
+        self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
     }
 
-    /// Returns a warning if the last read has done without a quorum.
+    /// Returns a warning if the last read was not confirmed by a quorum.
+    // RENAME staleness=staleness_warning
     pub fn staleness(&self) -> Option<String> {
-        let text =
+        let warning =
             "This read was not confirmed by a quorum. The member may be missing newer writes.";
-        self.is_stale.load(Ordering::Relaxed).then(|| text.to_owned())
+        self.is_stale.load(Ordering::Relaxed).then(|| warning.to_owned())
     }
 
-    /// Asks all members what they have done.
+    /// Fetches the status of all members, and their activity during `span`.
     ///
     /// # Errors
-    /// No member lists the members.
+    /// Fails if the member list cannot be read or a member denies access.
+    // RENAME state=fetch_state
     pub async fn state(&self, span: Span) -> Result<State, Error> {
         match &self.kind {
-            Kind::Cluster(cluster) => Ok(cluster.state(span).await?),
-            Kind::Snapshot { db, alarms, .. } => {
+            SourceKind::Cluster(cluster) => Ok(cluster.state(span).await?),
+            SourceKind::Snapshot { db, alarms, .. } => {
                 Ok(State { span, snapshot: Some(*db), alarms: alarms.clone(), ..State::default() })
             }
         }
     }
 
-    /// Like [`Source::state`] for one member that responds. What it refuses is missing.
+    /// Like [`Source::state`], but queries only one member and omits whatever cannot be fetched.
+    // RENAME state_of_one=fetch_single_member_state
     pub async fn state_of_one(&self, span: Span) -> State {
         match &self.kind {
-            Kind::Cluster(cluster) => {
+            SourceKind::Cluster(cluster) => {
                 State { span, members: vec![cluster.any_member(span).await], ..State::default() }
             }
-            Kind::Snapshot { .. } => self.state(span).await.unwrap_or_default(),
+            SourceKind::Snapshot { .. } => self.state(span).await.unwrap_or_default(),
         }
     }
 
-    /// Returns a key as it was at a revision; 0 is the present.
+    /// Reads a key at `revision`, where 0 means the current revision.
     ///
     /// # Errors
-    /// The caller may not read the key, or the source lacks the revision.
+    /// Fails if access to the key is denied or the revision is not available.
     pub async fn get(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, Error> {
         let request =
             api::RangeRequest { key: Bytes::copy_from_slice(key), revision, ..Default::default() };
         Ok(self.range(request).await?.kvs.pop())
     }
 
+    /// Reads a range. A read at the current revision is linearizable if a quorum responds in
+    /// time. All other reads are serializable.
     async fn range(&self, request: api::RangeRequest) -> Result<api::RangeResponse, Error> {
         let cluster = match &self.kind {
-            Kind::Cluster(cluster) => cluster,
-            Kind::Snapshot { view, .. } => {
+            SourceKind::Cluster(cluster) => cluster,
+            SourceKind::Snapshot { view, .. } => {
                 let page = view.range(&request)?;
                 let kvs = page
                     .kvs
@@ -201,20 +216,22 @@ impl Source {
                 });
             }
         };
+
         let mut kv = cluster.client.kv();
         if request.revision == 0 {
-            let confirmed = within(QUORUM_TIMEOUT, kv.range(request.clone())).await;
-            self.is_stale.store(confirmed.is_err(), Ordering::Relaxed);
-            if let Ok(response) = confirmed {
+            let quorum_result = within(QUORUM_TIMEOUT, kv.range(request.clone())).await;
+            self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
+            if let Ok(response) = quorum_result {
                 return Ok(response);
             }
         }
-        Ok(within(cluster.timeout, kv.range(api::RangeRequest { serializable: true, ..request }))
-            .await?)
+
+        let local_request = api::RangeRequest { serializable: true, ..request };
+        Ok(within(cluster.timeout, kv.range(local_request)).await?)
     }
 
-    /// Reads all keys below a prefix in pages. A compaction cannot end the scan, because each page
-    /// is of the present.
+    /// Visits all keys under `prefix`, page by page. Each page is read at the current revision,
+    /// so a compaction cannot interrupt the scan.
     pub(crate) async fn scan(
         &self,
         prefix: &[u8],
@@ -224,50 +241,64 @@ impl Source {
         let mut request = api::RangeRequest {
             key,
             range_end,
-            limit: PAGE_KEYS.0 as i64,
+            limit: PAGE_KEYS_MIN as i64,
             serializable: true,
             ..Default::default()
         };
-        let mut done = 0;
+
+        let mut scanned_keys = 0;
         loop {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let page = match &self.kind {
-                Kind::Cluster(cluster) => {
+                SourceKind::Cluster(cluster) => {
                     within(cluster.timeout, cluster.client.kv().range(request.clone())).await?
                 }
-                Kind::Snapshot { .. } => self.range(request.clone()).await?,
+                SourceKind::Snapshot { .. } => self.range(request.clone()).await?,
             };
-            let took = began.elapsed();
-            let keys = page.kvs.len();
-            let next =
-                page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
-            let fitting = PAGE_BYTES * keys / page.encoded_len().max(1);
-            let total = done + page.count.unsigned_abs();
-            done += keys as u64;
-            page.kvs.into_iter().for_each(&mut *visit);
-            (self.progress)(done, if next.is_some() { total } else { done });
-            let Some(next) = next else { return Ok(()) };
-            (request.key, request.limit) =
-                (next.into(), fitting.min(keys * 4).clamp(PAGE_KEYS.0, PAGE_KEYS.1) as i64);
+            let read_duration = started_at.elapsed();
+
+            let key_count = page.kvs.len();
+            let next_key = page
+                .kvs
+                .last()
+                .filter(|_| page.more)
+                .map(|last_kv| [&last_kv.key[..], &[0]].concat());
+            let keys_per_target_page = TARGET_PAGE_BYTES * key_count / page.encoded_len().max(1);
+
+            let total_keys = scanned_keys + page.count.unsigned_abs();
+            scanned_keys += key_count as u64;
+            for kv in page.kvs {
+                visit(kv);
+            }
+            (self.on_progress)(
+                scanned_keys,
+                if next_key.is_some() { total_keys } else { scanned_keys },
+            );
+
+            let Some(next_key) = next_key else { return Ok(()) };
+            request.key = next_key.into();
+            request.limit =
+                keys_per_target_page.min(key_count * 4).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX) as i64;
             if !self.is_snapshot() {
-                tokio::time::sleep(took).await;
+                // Keep the member busy with this scan for at most half of the time.
+                tokio::time::sleep(read_duration).await;
             }
         }
     }
 
-    /// Visits the live keys of upstream etcd below a prefix.
-    async fn list(
+    /// Visits the live keys of upstream etcd under `prefix`, reusing a recent scan if possible.
+    async fn visit_live_keys(
         &self,
         prefix: &Bytes,
         visit: &mut (dyn FnMut(&[u8], KeySummary) + Send),
     ) -> Result<(), Error> {
-        let mut listing = self.listing.lock().await;
-        if listing
-            .as_ref()
-            .is_none_or(|it| it.made.elapsed() > SCAN_LIFETIME || !prefix.starts_with(&it.prefix))
-        {
+        let mut cached_keys = self.cached_keys.lock().await;
+        let needs_scan = cached_keys.as_ref().is_none_or(|scan| {
+            scan.scanned_at.elapsed() > SCAN_CACHE_TTL || !prefix.starts_with(&scan.prefix)
+        });
+        if needs_scan {
             let mut keys = Vec::new();
-            let mut add = |kv: KeyValue| {
+            let mut add_key = |kv: KeyValue| {
                 let bytes = (kv.key.len() + kv.value.len()) as u64;
                 let sizes = Sizes { keys: 1, live_bytes: bytes, stored_bytes: bytes };
                 keys.push((
@@ -275,64 +306,74 @@ impl Source {
                     KeySummary { sizes, version: kv.version, revision: kv.mod_revision },
                 ));
             };
-            self.scan(prefix, &mut add).await?;
-            *listing = Some(Listing { made: Instant::now(), prefix: prefix.clone(), keys });
+            self.scan(prefix, &mut add_key).await?;
+            *cached_keys =
+                Some(CachedKeyScan { scanned_at: Instant::now(), prefix: prefix.clone(), keys });
         }
-        let below =
-            listing.iter().flat_map(|it| &it.keys).filter(|(key, _)| key.starts_with(prefix));
-        below.for_each(|(key, summary)| visit(key, *summary));
+
+        for (key, summary) in cached_keys.iter().flat_map(|scan| &scan.keys) {
+            if key.starts_with(prefix) {
+                visit(key, *summary);
+            }
+        }
         Ok(())
     }
 
-    /// Returns a member's response, or `None` if it is upstream etcd.
-    fn unless_etcd<T>(&self, response: Result<T, Status>) -> Result<Option<T>, Error> {
-        let is_etcd = response.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
-        self.is_etcd.store(is_etcd, Ordering::Relaxed);
-        if is_etcd { Ok(None) } else { Ok(Some(response?)) }
+    /// Records whether the result of an `Insight` call came from upstream etcd, which does not
+    /// implement that service. Returns `None` if so, and the response otherwise.
+    fn detect_upstream<T>(&self, response: Result<T, Status>) -> Result<Option<T>, Error> {
+        let is_upstream =
+            response.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
+        self.is_etcd.store(is_upstream, Ordering::Relaxed);
+        if is_upstream { Ok(None) } else { Ok(Some(response?)) }
     }
 
-    /// Returns the sizes below a prefix.
+    /// Returns the storage used by the keys under a prefix.
     ///
     /// # Errors
-    /// The caller may not read the whole prefix.
+    /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn usage(&self, request: pb::UsageRequest) -> Result<pb::UsageResponse, Error> {
-        self.catch_up(&request.prefix).await;
+        self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
-            Kind::Snapshot { view, .. } => {
+            SourceKind::Snapshot { view, .. } => {
                 return Ok(mainstay_insight::usage(view.key_index(), &request));
             }
-            Kind::Cluster(it) => {
-                within(it.timeout, it.client.insight().usage(request.clone())).await
+            SourceKind::Cluster(cluster) => {
+                within(cluster.timeout, cluster.client.insight().usage(request.clone())).await
             }
         };
-        if let Some(response) = self.unless_etcd(response)? {
+        if let Some(response) = self.detect_upstream(response)? {
             return Ok(response);
         }
+
         let mut tally = Tally::new(request.clone());
-        self.list(&request.prefix, &mut |key, summary| tally.add(key, summary.sizes)).await?;
+        self.visit_live_keys(&request.prefix, &mut |key, summary| tally.add(key, summary.sizes))
+            .await?;
         Ok(tally.finish())
     }
 
-    /// Finds keys below a prefix.
+    /// Lists the matching keys under a prefix, in the requested order.
     ///
     /// # Errors
-    /// The caller may not read the whole prefix.
+    /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn keys(&self, request: pb::KeysRequest) -> Result<pb::KeysResponse, Error> {
-        self.catch_up(&request.prefix).await;
+        self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
-            Kind::Snapshot { view, .. } => {
+            SourceKind::Snapshot { view, .. } => {
                 return Ok(mainstay_insight::keys(view.key_index(), &request));
             }
-            Kind::Cluster(it) => {
-                within(it.timeout, it.client.insight().keys(request.clone())).await
+            SourceKind::Cluster(cluster) => {
+                within(cluster.timeout, cluster.client.insight().keys(request.clone())).await
             }
         };
-        if let Some(response) = self.unless_etcd(response)? {
+        if let Some(response) = self.detect_upstream(response)? {
             return Ok(response);
         }
+
         let mut selection = KeySelection::new(request.clone());
         if request.order() != pb::keys_request::Order::Deletion {
-            self.list(&request.prefix, &mut |key, summary| selection.add(key, summary)).await?;
+            self.visit_live_keys(&request.prefix, &mut |key, summary| selection.add(key, summary))
+                .await?;
         }
         Ok(selection.finish())
     }
@@ -342,23 +383,25 @@ impl Source {
         &self,
         request: pb::HistoryRequest,
     ) -> Result<Option<pb::HistoryResponse>, Error> {
-        self.catch_up(&request.key).await;
+        self.wait_until_up_to_date(&request.key).await;
         match &self.kind {
-            Kind::Snapshot { view, .. } => Ok(Some(mainstay_insight::history(
+            SourceKind::Snapshot { view, .. } => Ok(Some(mainstay_insight::history(
                 view.key_index(),
                 view.compact_revision(),
                 &request,
             ))),
-            Kind::Cluster(it) => {
-                self.unless_etcd(within(it.timeout, it.client.insight().history(request)).await)
-            }
+            SourceKind::Cluster(cluster) => self.detect_upstream(
+                within(cluster.timeout, cluster.client.insight().history(request)).await,
+            ),
         }
     }
 
-    /// Returns the time and the client of those revisions that some member remembers.
+    /// Returns the time and client of each revision that some member still has a record of.
     pub(crate) async fn writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
         match &self.kind {
-            Kind::Cluster(cluster) if !revisions.is_empty() => cluster.writers(revisions).await,
+            SourceKind::Cluster(cluster) if !revisions.is_empty() => {
+                cluster.writers(revisions).await
+            }
             _ => Vec::new(),
         }
     }
@@ -366,40 +409,46 @@ impl Source {
     /// Counts the leases by TTL and prefix.
     ///
     /// # Errors
-    /// The caller is not root.
+    /// Fails if the member does not respond or the user does not have the root role.
     pub async fn leases(&self) -> Result<pb::LeaseGroupsResponse, Error> {
         let cluster = match &self.kind {
-            Kind::Snapshot { leases, .. } => return Ok(leases.clone()),
-            Kind::Cluster(cluster) => cluster,
+            SourceKind::Snapshot { leases, .. } => return Ok(leases.clone()),
+            SourceKind::Cluster(cluster) => cluster,
         };
+
         let response = within(
             cluster.timeout,
             cluster.client.insight().lease_groups(pb::LeaseGroupsRequest {}),
         )
         .await;
-        let recent = || {
-            self.leases
+        let read_cache = || {
+            self.cached_leases
                 .lock()
                 .clone()
-                .filter(|(made, _)| made.elapsed() < SCAN_LIFETIME)
-                .map(|it| it.1)
+                .filter(|(scanned_at, _)| scanned_at.elapsed() < SCAN_CACHE_TTL)
+                .map(|(_, response)| response)
         };
-        if let Some(response) = self.unless_etcd(response)?.or_else(recent) {
+        if let Some(response) = self.detect_upstream(response)?.or_else(read_cache) {
             return Ok(response);
         }
+
+        // Upstream etcd needs one request per lease.
         let mut client = cluster.client.lease();
         let mut tally = LeaseTally::default();
-        let all =
+        let leases =
             within(cluster.timeout, client.lease_leases(api::LeaseLeasesRequest {})).await?.leases;
-        for (done, lease) in (1..).zip(&all) {
+        for (scanned_leases, lease) in (1..).zip(&leases) {
             let request = api::LeaseTimeToLiveRequest { id: lease.id, keys: true };
-            let found = within(cluster.timeout, client.lease_time_to_live(request)).await?;
-            // A lease that has ended meanwhile has no TTL.
-            if found.granted_ttl > 0 {
-                tally.add(found.granted_ttl, found.keys.iter());
+            let ttl_response = within(cluster.timeout, client.lease_time_to_live(request)).await?;
+            // A lease that has expired or been revoked since it was listed has no TTL.
+            if ttl_response.granted_ttl > 0 {
+                tally.add(ttl_response.granted_ttl, ttl_response.keys.iter());
             }
-            (self.progress)(done, all.len() as u64);
+            (self.on_progress)(scanned_leases, leases.len() as u64);
         }
-        Ok(self.leases.lock().insert((Instant::now(), tally.finish())).1.clone())
+
+        let response = tally.finish();
+        *self.cached_leases.lock() = Some((Instant::now(), response.clone()));
+        Ok(response)
     }
 }

@@ -1,4 +1,4 @@
-//! What the members of a cluster have told at one moment.
+//! The status and activity that the members of a cluster reported at one point in time.
 
 use std::time::Duration;
 
@@ -12,26 +12,29 @@ use crate::Metrics;
 use crate::report::{Cell, Report, count, duration, plural, time};
 use crate::source::within;
 
-/// The time that a report covers.
+/// The time span that a report covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Span=ReportSpan
 pub struct Span {
-    /// Its end in milliseconds since 1970; 0 is now.
+    /// The end of the span in milliseconds since the Unix epoch, or 0 for the current time.
     pub until: i64,
-    /// Its length for rates.
+    /// The length of the span over which rates are computed.
     pub seconds: u32,
-    /// Most periods that it is divided into.
+    /// The maximum number of periods into which the span is divided.
     pub periods: u32,
-    /// Its length for slow requests and events.
+    /// The length of the span in which slow requests and events are listed.
     pub event_seconds: u32,
 }
 
 impl Span {
-    /// Returns the span that ends now.
+    /// Returns a span of `seconds` that ends at the current time.
+    // RENAME last=ending_now
     pub fn last(seconds: u32, periods: u32) -> Span {
         Span { until: 0, seconds, periods, event_seconds: seconds }
     }
 
-    /// Returns words such as `in the last 10 s` for the span of slow requests and events.
+    /// Describes the span of slow requests and events, for example `in the last 10 s`.
+    // RENAME event_words=describe_event_span
     pub(crate) fn event_words(self) -> String {
         let length = duration(u64::from(self.event_seconds) * 1_000_000);
         if self.until == 0 {
@@ -42,50 +45,55 @@ impl Span {
     }
 }
 
-/// The size and the age of a db.
+/// The size, quota and revision range of a database.
 #[derive(Clone, Copy, Debug, Default)]
+// RENAME Db=DatabaseOverview
 pub struct Db {
-    /// Size of the file.
+    /// Size of the database file.
     pub bytes: u64,
-    /// Its part that is not free.
+    /// Size of the file excluding free pages.
     pub bytes_in_use: u64,
     /// `--quota-backend-bytes`, if it is known and set.
     pub quota: Option<u64>,
     /// The newest revision.
     pub revision: i64,
-    /// The last compaction; at most 0 if there was none.
+    /// The revision of the last compaction, if reported. 0 or less means never compacted.
     pub compact_revision: Option<i64>,
 }
 
-/// One member.
+/// The status, activity and metrics collected from one member.
 #[derive(Clone, Debug, Default)]
+// RENAME Member=InspectedMember
 pub struct Member {
-    /// Its id.
+    /// The ID from the member list.
     pub id: u64,
-    /// Its name, or the id before its first start.
+    /// The member's name, or its ID in hexadecimal if it has never started.
     pub name: String,
-    /// The URL at which it was asked.
+    /// The client URL at which the member was queried.
     pub url: String,
-    /// Whether it does not vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// `None` if it is down.
+    /// The member's `Status` response, or `None` if it is down.
     pub status: Option<api::StatusResponse>,
-    /// For upstream etcd this has only periods, without rows.
+    /// Recent activity. For an upstream member, this has only periods without traffic rows.
     pub activity: pb::ActivityResponse,
-    /// Whether it has told its activity itself.
+    /// Whether the member served the `Activity` call, which only Mainstay implements.
     pub is_mainstay: bool,
-    /// Whether it is known to run upstream etcd. A member that failed to respond is neither.
+    /// Whether the member is known to run upstream etcd. If it failed to respond, both this and
+    /// `is_mainstay` are false.
     pub is_upstream: bool,
-    /// Why it is down, or tells nothing about its requests.
+    /// Why the member is down or provides no data about its requests.
+    // RENAME lack=missing_data_reason
     pub lack: Option<String>,
-    /// Its `/metrics`.
+    /// The member's metrics, which are empty if they could not be fetched.
     pub metrics: Metrics,
     /// The connection, and the timeout of a call.
     pub(crate) client: Option<(Client, Duration)>,
 }
 
 impl Member {
-    /// Returns whether the member says that it leads.
+    /// Returns whether the member reports itself as the leader.
+    // RENAME leads=is_leader
     pub fn leads(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.leader == self.id)
     }
@@ -101,26 +109,29 @@ impl Member {
         }
     }
 
-    /// Returns the bytes of an account of the memory budget.
+    /// Returns the bytes charged to one account of the memory budget.
+    // RENAME memory=memory_account_bytes
     pub(crate) fn memory(&self, account: &str) -> u64 {
-        let mut samples = self.metrics.samples("mainstay_memory_bytes");
-        samples
-            .find(|it| crate::metrics::label(it.0, "account") == account)
-            .map_or(0, |it| it.1 as u64)
+        self.metrics
+            .samples("mainstay_memory_bytes")
+            .find(|(labels, _)| crate::metrics::label(labels, "account") == account)
+            .map_or(0, |(_, bytes)| bytes as u64)
     }
 
-    /// Returns one period for all that end at `from` or later.
-    pub fn since(&self, from: i64) -> pb::Period {
-        merge(self.activity.periods.iter().filter(|it| it.end >= from).cloned())
+    /// Merges all periods that end at or after `since_ms` (Unix time) into one.
+    // RENAME since=activity_since
+    pub fn since(&self, since_ms: i64) -> pb::Period {
+        merge(self.activity.periods.iter().filter(|period| period.end >= since_ms).cloned())
     }
 
-    /// Returns the db, unless the member is down.
+    /// Returns an overview of the member's database, or `None` if the member is down.
     pub fn db(&self) -> Option<Db> {
         let status = self.status.as_ref()?;
         let quota = self
             .metrics
             .get("etcd_server_quota_backend_bytes")
-            .map_or(status.db_size_quota, |it| it as i64);
+            .map_or(status.db_size_quota, |bytes| bytes as i64);
+
         Some(Db {
             bytes: status.db_size.unsigned_abs(),
             bytes_in_use: status.db_size_in_use.unsigned_abs(),
@@ -129,84 +140,97 @@ impl Member {
             compact_revision: self
                 .metrics
                 .get("etcd_debugging_mvcc_compact_revision")
-                .map(|it| it as i64),
+                .map(|revision| revision as i64),
         })
     }
 
     /// Changes settings of the member, and returns all of them.
     ///
     /// # Errors
-    /// The member is down, is upstream etcd, or refuses a value or the caller.
+    /// Fails if the member is down, runs upstream etcd, denies access, or rejects a value.
     pub async fn change_settings(
         &self,
         request: pb::ChangeSettingsRequest,
     ) -> Result<Vec<pb::Setting>, Status> {
-        let client = self.client.as_ref().filter(|_| self.is_mainstay);
-        let (client, timeout) =
-            client.ok_or_else(|| Status::unavailable(self.lack.clone().unwrap_or_default()))?;
+        let (client, timeout) = self
+            .client
+            .as_ref()
+            .filter(|_| self.is_mainstay)
+            .ok_or_else(|| Status::unavailable(self.lack.clone().unwrap_or_default()))?;
         Ok(within(*timeout, client.insight().change_settings(request)).await?.settings)
     }
 }
 
-/// Returns the length of a period in seconds, which is never 0.
+/// Returns the length of a period in seconds. The result is at least 1, so it is a safe divisor.
+// RENAME seconds_of=period_seconds
 pub(crate) fn seconds_of(period: &pb::Period) -> f64 {
     period.end.saturating_sub(period.start).max(1000) as f64 / 1000.0
 }
 
-/// A cluster or a snapshot at one moment.
+/// The state of a cluster or a snapshot at one point in time.
 #[derive(Clone, Debug, Default)]
+// RENAME State=InspectedCluster
 pub struct State {
-    /// The time that was asked for.
+    /// The time span that was requested.
     pub span: Span,
-    /// By name. A snapshot has none.
+    /// The members, sorted by name. Empty for a snapshot.
     pub members: Vec<Member>,
-    /// The raised alarms.
+    /// The alarms that are currently active.
     pub alarms: Vec<api::AlarmMember>,
-    /// The db, if the source is a snapshot.
+    /// An overview of the database, if the source is a snapshot.
     pub snapshot: Option<Db>,
 }
 
 impl State {
-    /// Returns the member with the largest db.
+    /// Returns the member with the largest database.
+    // RENAME fullest=member_with_largest_db
     pub fn fullest(&self) -> Option<&Member> {
         self.members.iter().max_by_key(|member| member.db().map(|db| db.bytes))
     }
 
-    /// Returns the largest db.
+    /// Returns the snapshot's database, or the largest database of any member.
     pub fn db(&self) -> Option<Db> {
         self.snapshot.or_else(|| self.fullest()?.db())
     }
 
-    /// Returns the entries that a member has not applied, of those that another has.
+    /// Returns how many entries `member` lags behind the highest applied index in the cluster.
     pub fn lag(&self, member: &Member) -> Option<u64> {
-        let applied = |member: &Member| member.status.as_ref().map(|it| it.raft_applied_index);
-        Some(self.members.iter().filter_map(applied).max()? - applied(member)?)
+        let applied_index =
+            |member: &Member| member.status.as_ref().map(|status| status.raft_applied_index);
+        Some(self.members.iter().filter_map(applied_index).max()? - applied_index(member)?)
     }
 
-    /// Returns a note for each member that tells nothing about `what`.
-    pub fn lacks(&self, what: &str) -> Vec<String> {
-        let note = |member: &Member| {
-            Some(format!("The {what} of {} are missing: {}.", member.name, member.lack.as_ref()?))
+    /// Returns a note for each member that provides no data on `subject`, such as `"events"`.
+    // RENAME lacks=missing_data_notes
+    pub fn lacks(&self, subject: &str) -> Vec<String> {
+        let build_note = |member: &Member| {
+            Some(format!(
+                "The {subject} of {} are missing: {}.",
+                member.name,
+                member.lack.as_ref()?
+            ))
         };
-        let snapshot = self.snapshot.map(|_| format!("A snapshot has no {what}."));
-        self.members.iter().filter_map(note).chain(snapshot).collect()
+        let snapshot_note = self.snapshot.map(|_| format!("A snapshot has no {subject}."));
+        self.members.iter().filter_map(build_note).chain(snapshot_note).collect()
     }
 
-    /// Returns the report for a question that no member can answer, or else `None`.
-    pub(crate) fn without_answer(&self, what: &str) -> Option<Report> {
-        let sentence =
-            format!("Only members that run Mainstay report their {what}, and only to root.");
+    /// Returns a placeholder report if no member provides data on `subject`.
+    // RENAME without_answer=no_data_report
+    pub(crate) fn without_answer(&self, subject: &str) -> Option<Report> {
+        let summary =
+            format!("Only members that run Mainstay report their {subject}, and only to root.");
         self.members
             .iter()
-            .all(|it| it.lack.is_some())
-            .then(|| Report::new(sentence).with_notes(self.lacks(what)))
+            .all(|member| member.lack.is_some())
+            .then(|| Report::new(summary).with_notes(self.lacks(subject)))
     }
 
-    /// Counts the watchers of each member that runs Mainstay. The worst come first. Also returns
-    /// whether all of these members responded.
+    /// Fetches the watcher groups of all Mainstay members, each with the member's name. Blocked
+    /// groups come first, then the largest. Also returns whether all those members responded.
+    // RENAME watchers=fetch_watchers
     pub async fn watchers(&self) -> (Vec<(String, pb::WatcherGroup)>, bool) {
-        let of_members =
-            join_all(self.members.iter().filter(|it| it.is_mainstay).map(|member| async move {
+        let responses = join_all(self.members.iter().filter(|member| member.is_mainstay).map(
+            |member| async move {
                 let (client, timeout) = member.client.as_ref()?;
                 let response = within(*timeout, client.insight().watchers(pb::WatchersRequest {}))
                     .await
@@ -218,47 +242,59 @@ impl State {
                         .map(|group| (member.name.clone(), group))
                         .collect::<Vec<_>>(),
                 )
-            }));
-        let responses = of_members.await;
+            },
+        ))
+        .await;
+
         let is_complete = responses.iter().all(Option::is_some);
-        let mut all: Vec<_> = responses.into_iter().flatten().flatten().collect();
-        all.sort_by_key(|(_, group)| std::cmp::Reverse((group.blocked > 0, group.watchers)));
-        (all, is_complete)
+        let mut groups: Vec<_> = responses.into_iter().flatten().flatten().collect();
+        groups.sort_by_key(|(_, group)| std::cmp::Reverse((group.blocked > 0, group.watchers)));
+        (groups, is_complete)
     }
 
-    /// Returns the members with their load since `from`.
-    pub fn members_report(&self, from: i64) -> Report {
-        let row = |member: &Member| {
-            let period = Some(member.since(from)).filter(|it| it.end > 0);
-            let of = |cell: &dyn Fn(&pb::Period) -> Option<Cell>| {
-                Cell::from(period.as_ref().and_then(cell))
+    /// Lists the members with their load since `since_ms` (Unix time).
+    pub fn members_report(&self, since_ms: i64) -> Report {
+        let build_row = |member: &Member| {
+            let period = Some(member.since(since_ms)).filter(|period| period.end > 0);
+            let period_cell = |build_cell: &dyn Fn(&pb::Period) -> Option<Cell>| {
+                Cell::from(period.as_ref().and_then(build_cell))
             };
-            let rate = |it: &pb::Period, counts: &Option<pb::Counts>| {
-                Some(Cell::Rate(counts.as_ref()?.requests as f64 / seconds_of(it)))
+            let rate_cell = |period: &pb::Period, counts: &Option<pb::Counts>| {
+                Some(Cell::Rate(counts.as_ref()?.requests as f64 / seconds_of(period)))
             };
-            let program = if member.is_mainstay { "Mainstay" } else { "etcd" };
+            let product_name = if member.is_mainstay { "Mainstay" } else { "etcd" };
+
             vec![
                 member.name.as_str().into(),
                 member.role().into(),
                 self.lag(member).map(Cell::Count).into(),
-                of(&|it| rate(it, &it.reads)),
-                of(&|it| rate(it, &it.writes)),
-                of(&|it| percentile(&all_requests(it).latency, 0.99).map(Cell::Micros)),
-                of(&|it| percentile(&it.syncs, 0.99).map(Cell::Micros)),
-                of(&|it| Some(Cell::Percent(it.cpu_micros as f64 / 1e6 / seconds_of(it)))),
-                of(&|it| Some(Cell::Bytes(it.resident_bytes))),
+                period_cell(&|period| rate_cell(period, &period.reads)),
+                period_cell(&|period| rate_cell(period, &period.writes)),
+                period_cell(&|period| {
+                    percentile(&all_requests(period).latency, 0.99).map(Cell::Micros)
+                }),
+                period_cell(&|period| percentile(&period.syncs, 0.99).map(Cell::Micros)),
+                period_cell(&|period| {
+                    Some(Cell::Percent(period.cpu_micros as f64 / 1e6 / seconds_of(period)))
+                }),
+                period_cell(&|period| Some(Cell::Bytes(period.resident_bytes))),
                 member.db().map(|db| Cell::Bytes(db.bytes)).into(),
-                member.status.as_ref().map(|it| format!("{program} {}", it.version)).into(),
+                member
+                    .status
+                    .as_ref()
+                    .map(|status| format!("{product_name} {}", status.version))
+                    .into(),
             ]
         };
+
         let columns = &[
             "member", "role", "lag", "reads/s", "writes/s", "p99", "sync p99", "cpu", "memory",
             "db", "version",
         ];
-        Report::new(self.summary()).with_rows(columns, self.members.iter().map(row))
+        Report::new(self.summary()).with_rows(columns, self.members.iter().map(build_row))
     }
 
-    /// Returns the accounts of the memory budget, for each member that has one.
+    /// Lists the memory usage by account, for each member that has a memory budget.
     pub fn memory_report(&self) -> Report {
         const COLUMNS: &[&str] = &[
             "member",
@@ -272,54 +308,70 @@ impl State {
             "replication",
             "waiting",
         ];
-        let row = |member: &Member| {
+        let build_row = |member: &Member| {
             let metrics = &member.metrics;
             let budget = Cell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
-            let accounts =
-                COLUMNS[2..COLUMNS.len() - 1].iter().map(|it| Cell::Bytes(member.memory(it)));
-            let waiting = Cell::Count(metrics.get("mainstay_memory_waiting")? as u64);
+            // The columns between `budget` and `waiting` are named after their accounts.
+            let accounts = COLUMNS[2..COLUMNS.len() - 1]
+                .iter()
+                .map(|account| Cell::Bytes(member.memory(account)));
+            let waiting_calls = Cell::Count(metrics.get("mainstay_memory_waiting")? as u64);
             Some(
                 [member.name.as_str().into(), budget]
                     .into_iter()
                     .chain(accounts)
-                    .chain([waiting])
+                    .chain([waiting_calls])
                     .collect(),
             )
         };
-        let waiting: f64 =
-            self.members.iter().filter_map(|it| it.metrics.get("mainstay_memory_waiting")).sum();
-        let sentence = match waiting as u64 {
+
+        let waiting_calls: f64 = self
+            .members
+            .iter()
+            .filter_map(|member| member.metrics.get("mainstay_memory_waiting"))
+            .sum();
+        let summary = match waiting_calls as u64 {
             0 => "No calls are waiting for memory.".to_owned(),
-            waiting => {
-                format!("{} for memory.", plural(waiting, "call is waiting", "calls are waiting"))
+            waiting_calls => {
+                format!(
+                    "{} for memory.",
+                    plural(waiting_calls, "call is waiting", "calls are waiting")
+                )
             }
         };
-        Report::new(sentence).with_rows(COLUMNS, self.members.iter().filter_map(row))
+        Report::new(summary).with_rows(COLUMNS, self.members.iter().filter_map(build_row))
     }
 
     /// Returns one sentence about the members and the leader.
     pub fn summary(&self) -> String {
         let revision = count(self.db().map_or(0, |db| db.revision.unsigned_abs()));
-        let all = self.members.len();
-        let up = self.members.iter().filter(|it| it.status.is_some()).count();
-        let members = if up == all {
-            plural(all as u64, "member is", "members are")
+        let member_count = self.members.len();
+        let responding_count = self.members.iter().filter(|member| member.status.is_some()).count();
+        let members_text = if responding_count == member_count {
+            plural(member_count as u64, "member is", "members are")
         } else {
-            format!("{up} of {all} members are")
+            format!("{responding_count} of {member_count} members are")
         };
+
         match self.members.iter().find(|member| member.leads()) {
             _ if self.snapshot.is_some() => format!("The snapshot is at revision {revision}."),
             Some(leader) => {
-                format!("{members} up at revision {revision}, and {} is the leader.", leader.name)
+                format!(
+                    "{members_text} up at revision {revision}, and {} is the leader.",
+                    leader.name
+                )
             }
-            None => format!("{members} up at revision {revision}, and none of them is the leader."),
+            None => {
+                format!("{members_text} up at revision {revision}, and none of them is the leader.")
+            }
         }
     }
 }
 
-/// Returns the reads and the writes of a period together.
+/// Returns the combined counts of the reads and writes in a period.
+// RENAME all_requests=total_request_counts
 pub fn all_requests(period: &pb::Period) -> pb::Counts {
-    let mut all = period.reads.clone().unwrap_or_default();
-    add_counts(&mut all, period.writes.as_ref());
-    all
+    let mut counts = period.reads.clone().unwrap_or_default();
+    add_counts(&mut counts, period.writes.as_ref());
+    counts
 }

@@ -1,4 +1,4 @@
-//! What fills the db.
+//! Reports about which prefixes and keys use the space in the database.
 
 use bytes::Bytes;
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
@@ -7,56 +7,64 @@ use mainstay_types::format_bytes;
 use crate::report::{Cell, Report, duration, plural, share, shell_word};
 use crate::{Db, Error, Source, Span, State};
 
-/// The growth of a db is judged only after this time, because a start fills it in a burst.
-const GROWTH_MILLIS_MIN: i64 = 600_000;
-const NO_HISTORY: &str = "Upstream etcd does not report the size of the history. These figures come from reading \
-     all live keys.";
+/// Minimum observation time for a growth rate, because a database grows in a burst at startup.
+const GROWTH_WINDOW_MILLIS_MIN: i64 = 600_000;
+const NO_HISTORY_NOTE: &str = "Upstream etcd does not report the size of the history. These \
+                               figures come from reading all live keys.";
 
-/// The sizes below a prefix.
+/// The storage used by the keys under a prefix.
 #[derive(Clone, Debug, Default)]
+// RENAME Storage=StorageUsage
 pub struct Storage {
-    /// The sum, whose `prefix` is the one that was asked for.
+    /// The total usage. Its `prefix` is the requested prefix.
     pub total: pb::UsageRow,
-    /// The largest first.
+    /// The usage of each nested prefix or key, largest first.
     pub rows: Vec<pb::UsageRow>,
-    /// False for upstream etcd.
+    /// Whether history sizes are known. Upstream etcd does not report them.
     pub has_history: bool,
     /// A warning if no quorum has confirmed the sizes.
+    // RENAME staleness=staleness_warning
     pub staleness: Option<String>,
-    /// The last hour of one member.
+    /// One member's activity in the last hour, from which growth is computed.
     pub state: State,
 }
 
-/// Returns the bytes of a row, with its history.
+/// Returns the combined size of a row's live data and history, in bytes.
 pub fn stored_bytes(row: &pb::UsageRow) -> u64 {
     row.live_bytes.saturating_add(row.history_bytes)
 }
 
-/// Returns the bytes by which the largest db has grown in an hour.
+/// Returns the growth rate of the largest database in bytes per hour, if it is growing.
 pub(crate) fn hourly_growth(state: &State) -> Option<u64> {
     let periods = &state.fullest()?.activity.periods;
-    let first = periods.first()?;
-    let last = periods.last()?;
-    let millis = Some(last.end.saturating_sub(first.end)).filter(|it| *it >= GROWTH_MILLIS_MIN)?;
-    // Free pages take up growth until they run out, and history comes and goes.
-    let grown = last
-        .db_bytes
-        .checked_sub(first.db_bytes)?
-        .min(last.db_bytes_in_use.checked_sub(first.db_bytes_in_use)?);
-    Some((grown as f64 * 3.6e6 / millis as f64) as u64).filter(|it| *it > 0)
+    let first_period = periods.first()?;
+    let last_period = periods.last()?;
+    let window_ms = last_period.end.saturating_sub(first_period.end);
+    if window_ms < GROWTH_WINDOW_MILLIS_MIN {
+        return None;
+    }
+
+    // The bytes in use rise and fall with each compaction, and the file grows only once its free
+    // pages run out. Count only the growth that shows in both.
+    let file_growth = last_period.db_bytes.checked_sub(first_period.db_bytes)?;
+    let in_use_growth = last_period.db_bytes_in_use.checked_sub(first_period.db_bytes_in_use)?;
+    let bytes_per_hour = (file_growth.min(in_use_growth) as f64 * 3.6e6 / window_ms as f64) as u64;
+    (bytes_per_hour > 0).then_some(bytes_per_hour)
 }
 
-/// Returns the hours until the db reaches its quota, if it grows.
+/// Returns the hours until the database reaches its quota, if it is growing.
+// RENAME hours_left=hours_until_full
 pub(crate) fn hours_left(state: &State) -> Option<f64> {
     let db = state.db()?;
     Some(db.quota?.saturating_sub(db.bytes_in_use) as f64 / hourly_growth(state)? as f64)
 }
 
 impl Storage {
-    /// Fetches the sizes. Without a prefix the rows are groups, such as `/registry/pods/`.
+    /// Fetches the usage under `prefix`. For an empty prefix, the rows are key groups such as
+    /// `/registry/pods/`.
     ///
     /// # Errors
-    /// The caller may not read the whole prefix.
+    /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn fetch(source: &Source, prefix: Bytes) -> Result<Storage, Error> {
         let usage = source
             .usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
@@ -72,11 +80,16 @@ impl Storage {
         })
     }
 
-    /// Returns the names and the sizes of the parts of the whole db.
+    /// Breaks the database size down into live, history, overhead and free bytes. Returns `None`
+    /// if the usage was fetched for a prefix, or the database size is unknown.
+    // RENAME parts=db_breakdown
     pub fn parts(&self) -> Option<(Db, Vec<(&'static str, u64)>)> {
         let db = self.state.db().filter(|_| self.total.prefix.is_empty())?;
+
         let mut parts = vec![("live", self.total.live_bytes)];
-        parts.extend(self.has_history.then_some(("history", self.total.history_bytes)));
+        if self.has_history {
+            parts.push(("history", self.total.history_bytes));
+        }
         parts.push((
             if self.has_history { "overhead" } else { "history and overhead" },
             db.bytes_in_use.saturating_sub(stored_bytes(&self.total)),
@@ -85,150 +98,168 @@ impl Storage {
         Some((db, parts))
     }
 
-    /// Returns a line about the whole db.
+    /// Describes the size, quota usage and growth of the whole database in one line.
+    // RENAME db_line=describe_db
     pub fn db_line(&self) -> Option<String> {
         let (db, parts) = self.parts()?;
-        let quota = db.quota.map(|it| {
-            format!(" of {} ({})", format_bytes(it), Cell::Percent(share(db.bytes, it)).text())
+        let quota_text = db.quota.map(|quota_bytes| {
+            format!(
+                " of {} ({})",
+                format_bytes(quota_bytes),
+                Cell::Percent(share(db.bytes, quota_bytes)).text()
+            )
         });
         let parts: Vec<_> =
             parts.iter().map(|(name, bytes)| format!("{name} {}", format_bytes(*bytes))).collect();
-        let full = hours_left(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
+        let forecast = hours_left(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
             format!(" At this rate it will be full in {}.", duration((hours * 3.6e9) as u64))
         });
+
         Some(format!(
             "The database uses {}{}: {}.{}",
             format_bytes(db.bytes),
-            quota.unwrap_or_default(),
+            quota_text.unwrap_or_default(),
             parts.join(", "),
-            full.unwrap_or_default()
+            forecast.unwrap_or_default()
         ))
     }
 
-    fn growth(&self, row: &pb::UsageRow) -> Option<i64> {
+    /// Returns the change in a row's size since the oldest period that recorded sizes.
+    fn growth_bytes(&self, row: &pb::UsageRow) -> Option<i64> {
         let periods = &self.state.fullest()?.activity.periods;
-        let now = periods.last()?.end;
-        let then = periods
+        let now_ms = periods.last()?.end;
+        let oldest_period = periods
             .iter()
-            .find(|it| !it.sizes.is_empty())
-            .filter(|it| now - it.end >= GROWTH_MILLIS_MIN)?;
-        Some(
-            stored_bytes(row).cast_signed()
-                - stored_bytes(then.sizes.iter().find(|it| it.prefix == row.prefix)?).cast_signed(),
-        )
+            .find(|period| !period.sizes.is_empty())
+            .filter(|period| now_ms - period.end >= GROWTH_WINDOW_MILLIS_MIN)?;
+
+        let old_row = oldest_period.sizes.iter().find(|old_row| old_row.prefix == row.prefix)?;
+        Some(stored_bytes(row).cast_signed() - stored_bytes(old_row).cast_signed())
     }
 
-    /// Returns a row's cell: a prefix that can be opened, or a key.
+    /// Returns the cell that names a row: a prefix that can be broken down further, or a key.
+    // RENAME name_of=name_cell
     pub fn name_of(&self, row: &pb::UsageRow) -> Cell {
         let is_prefix =
             row.prefix.is_empty() || row.prefix.ends_with(b"/") && row.prefix != self.total.prefix;
         if is_prefix { Cell::Prefix(row.prefix.clone()) } else { Cell::Key(row.prefix.clone()) }
     }
 
-    /// Lists the rows.
+    /// Lists the usage of each prefix, with notes about the database as a whole.
     pub fn report(&self) -> Report {
-        let total = stored_bytes(&self.total);
-        let keys = plural(self.total.keys, "key", "keys");
-        let sentence = match self.rows.first() {
-            Some(it) => format!(
-                "{} holds {} of {} in {keys}.",
-                self.name_of(it).text(),
-                Cell::Percent(share(stored_bytes(it), total)).text(),
-                format_bytes(total)
+        let total_bytes = stored_bytes(&self.total);
+        let key_count_text = plural(self.total.keys, "key", "keys");
+        let summary = match self.rows.first() {
+            Some(usage) => format!(
+                "{} holds {} of {} in {key_count_text}.",
+                self.name_of(usage).text(),
+                Cell::Percent(share(stored_bytes(usage), total_bytes)).text(),
+                format_bytes(total_bytes)
             ),
             None if self.total.prefix.is_empty() => "There are no keys.".to_owned(),
             None => {
                 format!("No key starts with {}.", Cell::Prefix(self.total.prefix.clone()).text())
             }
         };
-        let row = |it: &pb::UsageRow| {
-            let history = self.has_history.then_some(Cell::Bytes(it.history_bytes));
-            let growth = self.growth(it).map(Cell::Growth);
+
+        let build_row = |usage: &pb::UsageRow| {
+            let history = self.has_history.then_some(Cell::Bytes(usage.history_bytes));
+            let growth = self.growth_bytes(usage).map(Cell::Growth);
             vec![
-                self.name_of(it),
-                Cell::Count(it.keys),
-                Cell::Bytes(it.live_bytes),
+                self.name_of(usage),
+                Cell::Count(usage.keys),
+                Cell::Bytes(usage.live_bytes),
                 history.into(),
                 growth.into(),
-                Cell::Share(share(stored_bytes(it), total)),
+                Cell::Share(share(stored_bytes(usage), total_bytes)),
             ]
         };
-        let never = self
-            .state
-            .db()
-            .is_some_and(|db| db.compact_revision.is_some_and(|it| it <= 0) && db.revision > 1);
+
+        let is_never_compacted = self.state.db().is_some_and(|db| {
+            db.compact_revision.is_some_and(|revision| revision <= 0) && db.revision > 1
+        });
         let notes = [
-            never.then_some("The history has never been compacted."),
-            (!self.has_history).then_some(NO_HISTORY),
+            is_never_compacted.then_some("The history has never been compacted."),
+            (!self.has_history).then_some(NO_HISTORY_NOTE),
         ];
-        let report = Report::new(sentence).with_rows(
-            &["prefix", "keys", "live", "history", "last hour", "share"],
-            self.rows.iter().map(row),
-        );
-        report
+
+        Report::new(summary)
+            .with_rows(
+                &["prefix", "keys", "live", "history", "last hour", "share"],
+                self.rows.iter().map(build_row),
+            )
             .with_notes(self.staleness.clone())
             .with_notes(self.db_line())
             .with_notes(notes.into_iter().flatten().map(str::to_owned))
     }
 }
 
-/// Lists keys in the order of the request.
+/// Lists the matching keys in the requested order.
 ///
 /// # Errors
-/// The caller may not read the whole prefix.
+/// Fails if the member does not respond or denies access to any part of the prefix.
+// RENAME keys=keys_report
 pub async fn keys(source: &Source, request: pb::KeysRequest) -> Result<Report, Error> {
     let order = request.order();
-    let found = source.keys(request).await?;
+    let response = source.keys(request).await?;
     if matches!(order, Order::Deletion | Order::Change) {
-        return Ok(changes(source, order, &found).await.with_notes(source.staleness()));
+        return Ok(changes_report(source, order, &response).await.with_notes(source.staleness()));
     }
-    let all = plural(found.count, "key", "keys");
-    let sentence = match (order, found.rows.first()) {
+
+    let key_count_text = plural(response.count, "key", "keys");
+    let summary = match (order, response.rows.first()) {
         (_, None) => "No key matches.".to_owned(),
-        (Order::Size, Some(it)) => {
-            format!("The largest of {all} is {}.", format_bytes(it.live_bytes))
+        (Order::Size, Some(row)) => {
+            format!("The largest of {key_count_text} is {}.", format_bytes(row.live_bytes))
         }
-        (Order::Version, Some(it)) => format!(
-            "The most rewritten of {all} was written {}.",
-            plural(it.version.unsigned_abs(), "time", "times")
+        (Order::Version, Some(row)) => format!(
+            "The most rewritten of {key_count_text} was written {}.",
+            plural(row.version.unsigned_abs(), "time", "times")
         ),
-        _ => format!("{}.", plural(found.count, "key matches", "keys match")),
+        _ => format!("{}.", plural(response.count, "key matches", "keys match")),
     };
-    let row = |it: &pb::KeyRow| {
-        let history = (!source.is_etcd()).then_some(Cell::Bytes(it.history_bytes));
+
+    let build_row = |row: &pb::KeyRow| {
+        let history = (!source.is_etcd()).then_some(Cell::Bytes(row.history_bytes));
         vec![
-            Cell::Key(it.key.clone()),
-            Cell::Bytes(it.live_bytes),
+            Cell::Key(row.key.clone()),
+            Cell::Bytes(row.live_bytes),
             history.into(),
-            Cell::Count(it.version.unsigned_abs()),
-            Cell::Revision(it.mod_revision),
+            Cell::Count(row.version.unsigned_abs()),
+            Cell::Revision(row.mod_revision),
         ]
     };
-    Ok(Report::new(sentence)
-        .with_rows(&["key", "live", "history", "writes", "revision"], found.rows.iter().map(row))
+
+    Ok(Report::new(summary)
+        .with_rows(
+            &["key", "live", "history", "writes", "revision"],
+            response.rows.iter().map(build_row),
+        )
         .with_notes(source.staleness()))
 }
 
-async fn changes(source: &Source, order: Order, found: &pb::KeysResponse) -> Report {
-    let writers = source.writers(found.rows.iter().map(|it| it.mod_revision).collect()).await;
-    let row = |it: &pb::KeyRow| {
-        let writer = writers.iter().find(|writer| writer.revision == it.mod_revision);
-        let change = match it.version {
+/// Lists recently changed or deleted keys, with the time and client of each change.
+async fn changes_report(source: &Source, order: Order, response: &pb::KeysResponse) -> Report {
+    let writers = source.writers(response.rows.iter().map(|row| row.mod_revision).collect()).await;
+    let build_row = |row: &pb::KeyRow| {
+        let writer = writers.iter().find(|writer| writer.revision == row.mod_revision);
+        let change = match row.version {
             0 => "deleted",
             1 => "created",
             _ => "updated",
         };
-        let time = writer.map(|it| Cell::Time(it.time));
-        let client = writer.map(|it| it.client.as_str());
+        let time = writer.map(|writer| Cell::Time(writer.time));
+        let client = writer.map(|writer| writer.client.as_str());
         vec![
-            Cell::Key(it.key.clone()),
+            Cell::Key(row.key.clone()),
             change.into(),
-            Cell::Revision(it.mod_revision),
+            Cell::Revision(row.mod_revision),
             time.into(),
             client.into(),
         ]
     };
-    let sentence = match order {
+
+    let summary = match order {
         Order::Deletion if source.is_etcd() => {
             "Upstream etcd cannot list deleted keys. To list them from a snapshot of it, pass \
              --snapshot FILE."
@@ -236,29 +267,32 @@ async fn changes(source: &Source, order: Order, found: &pb::KeysResponse) -> Rep
         }
         Order::Deletion => format!(
             "{} deleted since the last compaction.",
-            plural(found.count, "key was", "keys were")
+            plural(response.count, "key was", "keys were")
         ),
-        _ => format!("The latest changes to {}.", plural(found.count, "key", "keys")),
+        _ => format!("The latest changes to {}.", plural(response.count, "key", "keys")),
     };
-    let mut deleted = found.rows.iter().find(|it| it.version == 0);
-    // A deletion at the revision of a compaction outlives its value.
-    if let Some(it) = deleted
-        && source.get(&it.key, it.mod_revision - 1).await.is_err()
+
+    let mut deleted_row = response.rows.iter().find(|row| row.version == 0);
+    // Give the hint only if the deleted value is still readable. A compaction at the revision of
+    // the deletion keeps the tombstone but discards the value.
+    if let Some(row) = deleted_row
+        && source.get(&row.key, row.mod_revision - 1).await.is_err()
     {
-        deleted = None;
+        deleted_row = None;
     }
-    let hint = deleted.map(|it| {
+    let hint = deleted_row.map(|row| {
         format!(
             "To see a deleted value: etcdctl show --rev {} {}",
-            it.mod_revision - 1,
-            shell_word(&it.key)
+            row.mod_revision - 1,
+            shell_word(&row.key)
         )
     });
-    let report = Report::new(sentence)
-        .with_rows(&["key", "change", "revision", "time", "client"], found.rows.iter().map(row));
-    report.with_notes(hint).with_notes(crate::history::lack_of_writers(
-        source,
-        found.rows.len(),
-        &writers,
-    ))
+
+    Report::new(summary)
+        .with_rows(
+            &["key", "change", "revision", "time", "client"],
+            response.rows.iter().map(build_row),
+        )
+        .with_notes(hint)
+        .with_notes(crate::history::lack_of_writers(source, response.rows.len(), &writers))
 }

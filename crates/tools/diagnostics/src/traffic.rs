@@ -1,4 +1,4 @@
-//! Which prefixes, keys and clients make the load.
+//! Reports about which prefixes, keys and clients cause the load.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use crate::report::{Cell, Report, duration, share, time};
 use crate::state::seconds_of;
 use crate::{State, all_requests};
 
-/// The requests of all members.
+/// The request counts of all Mainstay members over one time span.
 pub(crate) struct Traffic {
     pub(crate) groups: Vec<pb::TrafficRow>,
     pub(crate) keys: Vec<pb::TrafficRow>,
@@ -20,116 +20,136 @@ pub(crate) struct Traffic {
     end: i64,
 }
 
-/// Rows that have something in common.
-pub(crate) struct Sum<'a> {
+/// The total of the traffic rows that share a grouping key.
+pub(crate) struct TrafficSum<'a> {
     pub(crate) counts: pb::Counts,
-    /// The heaviest of the rows.
+    /// The row that contributes the most load.
+    // RENAME top=heaviest_row
     pub(crate) top: &'a pb::TrafficRow,
 }
 
-fn weight_of(counts: &pb::Counts) -> u64 {
+fn load_weight(counts: &pb::Counts) -> u64 {
     weight(counts.requests, counts.request_bytes.saturating_add(counts.response_bytes))
 }
 
-/// Adds up the rows for which `name` is the same. The heaviest sum comes first.
-pub(crate) fn sums<'a, N: Ord>(
+/// Groups the rows by `group_key` and adds up each group. The highest load comes first.
+// RENAME sums=sum_traffic_by
+pub(crate) fn sums<'a, K: Ord>(
     rows: impl IntoIterator<Item = &'a pb::TrafficRow>,
-    name: impl Fn(&'a pb::TrafficRow) -> N,
-) -> Vec<Sum<'a>> {
-    let mut sums = BTreeMap::new();
+    group_key: impl Fn(&'a pb::TrafficRow) -> K,
+) -> Vec<TrafficSum<'a>> {
+    let mut sums_by_key = BTreeMap::new();
     for row in rows {
-        let sum = sums
-            .entry(name(row))
-            .or_insert_with(|| Sum { counts: pb::Counts::default(), top: row });
+        let sum = sums_by_key
+            .entry(group_key(row))
+            .or_insert_with(|| TrafficSum { counts: pb::Counts::default(), top: row });
         add_counts(&mut sum.counts, row.counts.as_ref());
-        sum.top = std::cmp::max_by_key(row, sum.top, |it| it.counts.as_ref().map(weight_of));
+        sum.top = std::cmp::max_by_key(row, sum.top, |row| row.counts.as_ref().map(load_weight));
     }
-    let mut sums = Vec::from_iter(sums.into_values());
-    sums.sort_by_key(|sum| Reverse(weight_of(&sum.counts)));
+
+    let mut sums = Vec::from_iter(sums_by_key.into_values());
+    sums.sort_by_key(|sum| Reverse(load_weight(&sum.counts)));
     sums
 }
 
+// RENAME client_of=client_name
 pub(crate) fn client_of(row: &pb::TrafficRow) -> &str {
     if row.client.is_empty() { "(several)" } else { &row.client }
 }
 
 impl Traffic {
-    /// Takes the periods that end at `from` or later.
-    pub(crate) fn since(state: &State, from: i64) -> Traffic {
-        let mut all = Traffic {
+    /// Combines the periods that end at or after `since_ms` (Unix time).
+    pub(crate) fn since(state: &State, since_ms: i64) -> Traffic {
+        let mut traffic = Traffic {
             groups: Vec::new(),
             keys: Vec::new(),
             total: pb::Counts::default(),
             seconds: 1.0,
             end: 0,
         };
-        for period in state.members.iter().filter(|it| it.is_mainstay).map(|it| it.since(from)) {
-            add_counts(&mut all.total, Some(&all_requests(&period)));
-            (all.seconds, all.end) =
-                (all.seconds.max(seconds_of(&period)), all.end.max(period.end));
-            all.groups.extend(period.groups);
-            all.keys.extend(period.keys);
+
+        for period in state
+            .members
+            .iter()
+            .filter(|member| member.is_mainstay)
+            .map(|member| member.since(since_ms))
+        {
+            add_counts(&mut traffic.total, Some(&all_requests(&period)));
+            traffic.seconds = traffic.seconds.max(seconds_of(&period));
+            traffic.end = traffic.end.max(period.end);
+            traffic.groups.extend(period.groups);
+            traffic.keys.extend(period.keys);
         }
-        all
+        traffic
     }
 
-    /// Returns the cells from `requests/s` to `errors`.
+    /// Returns the cells for the columns `requests/s` through `errors`.
+    // RENAME cells=load_cells
     fn cells(&self, counts: &pb::Counts) -> Vec<Cell> {
-        let bytes = |bytes: u64| Cell::Bytes((bytes as f64 / self.seconds) as u64);
-        let part =
-            |part: u64| (part > 0).then(|| Cell::Percent(share(part, counts.requests))).into();
+        let throughput_cell = |bytes: u64| Cell::Bytes((bytes as f64 / self.seconds) as u64);
+        let percent_cell = |requests: u64| {
+            (requests > 0).then(|| Cell::Percent(share(requests, counts.requests))).into()
+        };
         let p99 = percentile(&counts.latency, 0.99).map(Cell::Micros).into();
         let rate = Cell::Rate(counts.requests as f64 / self.seconds);
+
         vec![
             rate,
-            bytes(counts.request_bytes),
-            bytes(counts.response_bytes),
+            throughput_cell(counts.request_bytes),
+            throughput_cell(counts.response_bytes),
             p99,
-            part(counts.conflicts),
-            part(counts.errors),
+            percent_cell(counts.conflicts),
+            percent_cell(counts.errors),
         ]
     }
 
-    fn report(&self, state: &State, heaviest: Option<(String, &pb::Counts)>) -> Report {
+    /// Builds a report without rows, whose summary names the largest contributor to the load.
+    // RENAME report=summary_report
+    fn report(&self, state: &State, top_contributor: Option<(String, &pb::Counts)>) -> Report {
         let length = duration((self.seconds * 1e6) as u64);
-        let when = if state.span.until == 0 {
+        let span_text = if state.span.until == 0 {
             format!("the last {length}")
         } else {
             format!("the {length} before {}", time(self.end))
         };
+
         let rate = Cell::Rate(self.total.requests as f64 / self.seconds).text();
-        let sentence = match heaviest {
+        let summary = match top_contributor {
             Some((name, counts)) => {
-                let part =
-                    Cell::Percent(share(weight_of(counts), weight_of(&self.total)).min(1.0)).text();
+                let percent =
+                    Cell::Percent(share(load_weight(counts), load_weight(&self.total)).min(1.0))
+                        .text();
                 format!(
-                    "{name} accounted for {part} of the load in {when}, out of {rate} requests \
-                 per second."
+                    "{name} accounted for {percent} of the load in {span_text}, out of {rate} \
+                 requests per second."
                 )
             }
-            None if self.total.requests > 0 => format!("No single key stood out in {when}."),
-            None => format!("No requests were recorded in {when}."),
+            None if self.total.requests > 0 => format!("No single key stood out in {span_text}."),
+            None => format!("No requests were recorded in {span_text}."),
         };
+
         state
             .without_answer("requests")
-            .unwrap_or_else(|| Report::new(sentence).with_notes(state.lacks("requests")))
+            .unwrap_or_else(|| Report::new(summary).with_notes(state.lacks("requests")))
     }
 }
 
-/// Lists each operation on each group of keys.
+/// Lists the load by key group and operation.
+// RENAME prefixes=prefixes_report
 pub fn prefixes(state: &State) -> Report {
     let traffic = Traffic::since(state, 0);
     let sums = sums(&traffic.groups, |row| (&row.name, &row.operation));
-    let row = |Sum { counts, top }: &Sum<'_>| {
+
+    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
         [
-            vec![Cell::Prefix(top.name.clone()), top.operation.as_str().into()],
+            vec![Cell::Prefix(heaviest_row.name.clone()), heaviest_row.operation.as_str().into()],
             traffic.cells(counts),
-            vec![client_of(top).into()],
+            vec![client_of(heaviest_row).into()],
         ]
         .concat()
     };
-    let name = |top: &pb::TrafficRow| {
-        format!("\"{}\" on {}", top.operation, Cell::Prefix(top.name.clone()).text())
+    let describe_row = |row: &pb::TrafficRow| {
+        format!("\"{}\" on {}", row.operation, Cell::Prefix(row.name.clone()).text())
     };
     let columns = &[
         "prefix",
@@ -142,37 +162,47 @@ pub fn prefixes(state: &State) -> Report {
         "errors",
         "top client",
     ];
+
     traffic
-        .report(state, sums.first().map(|it| (name(it.top), &it.counts)))
-        .with_rows(columns, sums.iter().map(row))
+        .report(state, sums.first().map(|sum| (describe_row(sum.top), &sum.counts)))
+        .with_rows(columns, sums.iter().map(build_row))
 }
 
-/// Lists the busiest single keys.
+/// Lists the load on the busiest individual keys.
+// RENAME keys=hot_keys_report
 pub fn keys(state: &State) -> Report {
     let traffic = Traffic::since(state, 0);
     let sums = sums(&traffic.keys, |row| (&row.name, &row.operation));
-    let row = |Sum { counts, top }: &Sum<'_>| {
-        [vec![Cell::Key(top.name.clone()), top.operation.as_str().into()], traffic.cells(counts)]
-            .concat()
+
+    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
+        [
+            vec![Cell::Key(heaviest_row.name.clone()), heaviest_row.operation.as_str().into()],
+            traffic.cells(counts),
+        ]
+        .concat()
     };
     let columns =
         &["key", "operation", "requests/s", "in/s", "out/s", "p99", "conflicts", "errors"];
-    let heaviest = sums.first().map(|it| (Cell::Key(it.top.name.clone()).text(), &it.counts));
-    traffic.report(state, heaviest).with_rows(columns, sums.iter().map(row))
+
+    let top_contributor =
+        sums.first().map(|sum| (Cell::Key(sum.top.name.clone()).text(), &sum.counts));
+    traffic.report(state, top_contributor).with_rows(columns, sums.iter().map(build_row))
 }
 
-/// Lists what each client does.
+/// Lists the load by client, operation and key group.
+// RENAME clients=clients_report
 pub fn clients(state: &State) -> Report {
     let traffic = Traffic::since(state, 0);
-    let by_client =
+    let client_sums =
         sums(traffic.groups.iter().filter(|row| !row.client.is_empty()), |row| &row.client);
     let sums = sums(&traffic.groups, |row| (&row.client, &row.operation, &row.name));
-    let row = |Sum { counts, top }: &Sum<'_>| {
+
+    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
         [
             vec![
-                client_of(top).into(),
-                top.operation.as_str().into(),
-                Cell::Prefix(top.name.clone()),
+                client_of(heaviest_row).into(),
+                heaviest_row.operation.as_str().into(),
+                Cell::Prefix(heaviest_row.name.clone()),
             ],
             traffic.cells(counts),
         ]
@@ -189,31 +219,45 @@ pub fn clients(state: &State) -> Report {
         "conflicts",
         "errors",
     ];
+
     traffic
-        .report(state, by_client.first().map(|it| (it.top.client.clone(), &it.counts)))
-        .with_rows(columns, sums.iter().map(row))
+        .report(state, client_sums.first().map(|sum| (sum.top.client.clone(), &sum.counts)))
+        .with_rows(columns, sums.iter().map(build_row))
 }
 
-/// Returns the busiest groups, each with its requests per second in `steps` equal parts of the time
-/// from `start` to `end`.
-pub fn heat(state: &State, (start, end): (i64, i64), steps: usize) -> Vec<(Bytes, Vec<f64>)> {
-    let mut rates = BTreeMap::<&Bytes, Vec<f64>>::new();
-    let step = (end - start).max(1) as f64 / steps as f64;
-    for period in state.members.iter().flat_map(|it| &it.activity.periods) {
-        let from = period.start.saturating_sub(start) as f64 / step;
-        let to = period.end.saturating_sub(start) as f64 / step;
+/// Returns the request rate of each key group over time, busiest group first.
+///
+/// The time from `start_ms` to `end_ms` is divided into `steps` equal intervals, and each group has
+/// one rate per interval, in requests per second.
+// RENAME heat=request_heat_map
+pub fn heat(state: &State, (start_ms, end_ms): (i64, i64), steps: usize) -> Vec<(Bytes, Vec<f64>)> {
+    let mut rates_by_group = BTreeMap::<&Bytes, Vec<f64>>::new();
+    let step_ms = (end_ms - start_ms).max(1) as f64 / steps as f64;
+
+    for period in state.members.iter().flat_map(|member| &member.activity.periods) {
+        // These are fractional, because periods are not aligned with steps.
+        let start_step = period.start.saturating_sub(start_ms) as f64 / step_ms;
+        let end_step = period.end.saturating_sub(start_ms) as f64 / step_ms;
+        let period_ms = ((end_step - start_step) * step_ms).max(1.0);
+
         for row in &period.groups {
-            let rate = row.counts.as_ref().map_or(0, |it| it.requests) as f64 * 1000.0
-                / ((to - from) * step).max(1.0);
-            let cells = rates.entry(&row.name).or_insert_with(|| vec![0.0; steps]);
-            for (at, cell) in
-                cells.iter_mut().enumerate().take(to.ceil() as usize).skip(from as usize)
-            {
-                *cell += rate * (to.min(at as f64 + 1.0) - from.max(at as f64));
+            let requests = row.counts.as_ref().map_or(0, |counts| counts.requests);
+            let period_rate = requests as f64 * 1000.0 / period_ms;
+            let rates = rates_by_group.entry(&row.name).or_insert_with(|| vec![0.0; steps]);
+            let covered_steps = rates
+                .iter_mut()
+                .enumerate()
+                .take(end_step.ceil() as usize)
+                .skip(start_step as usize);
+            for (step, rate) in covered_steps {
+                let overlap = end_step.min(step as f64 + 1.0) - start_step.max(step as f64);
+                *rate += period_rate * overlap;
             }
         }
     }
-    let mut rates: Vec<_> = rates.into_iter().map(|(name, cells)| (name.clone(), cells)).collect();
-    rates.sort_by_key(|(_, cells)| Reverse(cells.iter().sum::<f64>() as u64));
-    rates
+
+    let mut heat_map: Vec<_> =
+        rates_by_group.into_iter().map(|(name, rates)| (name.clone(), rates)).collect();
+    heat_map.sort_by_key(|(_, rates)| Reverse(rates.iter().sum::<f64>() as u64));
+    heat_map
 }

@@ -1,4 +1,4 @@
-//! The rules of `etcdctl doctor`. Each is a pure function, and docs/insight.md has its threshold.
+//! The rules of `etcdctl doctor`. Each is a pure function; docs/insight.md lists the thresholds.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::format_bytes;
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Finding, Needs, Severity};
+use super::{ClusterFacts, Finding, RuleInput, Severity};
 use crate::Member;
 use crate::clients::{empty_leases, top_granter};
 use crate::events;
@@ -19,111 +19,113 @@ use crate::state::seconds_of;
 use crate::storage::{hourly_growth, hours_left, stored_bytes};
 use crate::traffic::{Traffic, client_of, sums};
 
-type Rule = fn(&Facts) -> Option<Finding>;
+type Rule = fn(&ClusterFacts) -> Option<Finding>;
 
-/// Of two findings with one severity, the earlier rule comes first.
-pub(super) const RULES: &[(&str, Needs, Rule)] = &[
-    ("quorum", Needs::Members, quorum),
-    ("alarm", Needs::Keys, alarm),
-    ("stuck", Needs::Mainstay, stuck),
-    ("damage", Needs::Mainstay, damage),
-    ("undecodable", Needs::Values, undecodable),
-    ("member-down", Needs::Members, member_down),
-    ("member-behind", Needs::Status, member_behind),
-    ("archive", Needs::Archive, archive),
-    ("disk-space", Needs::Mainstay, disk_space),
-    ("quota", Needs::Metrics, quota),
-    ("compaction", Needs::Compaction, compaction),
-    ("dominant-prefix", Needs::Keys, dominant_prefix),
-    ("prefix-quota", Needs::Mainstay, prefix_quota),
-    ("rewritten-key", Needs::Traffic, rewritten_key),
-    ("large-value", Needs::Keys, large_value),
-    ("slow-sync", Needs::Metrics, slow_sync),
-    ("slow-peer", Needs::Metrics, slow_peer),
-    ("cpu-limit", Needs::Mainstay, cpu_limit),
-    ("memory", Needs::Mainstay, memory),
-    ("elections", Needs::Metrics, elections),
-    ("large-lists", Needs::Traffic, large_lists),
-    ("watchers", Needs::Watchers, watchers),
-    ("empty-leases", Needs::Leases, leases),
-    ("certificate", Needs::Mainstay, certificate),
-    ("encryption", Needs::Values, encryption),
-    ("versions", Needs::Status, versions),
-    ("settings", Needs::Mainstay, settings),
+/// The name, input and check of each rule. Findings of equal severity are listed in this order.
+pub(super) const RULES: &[(&str, RuleInput, Rule)] = &[
+    ("quorum", RuleInput::Members, check_quorum),
+    ("alarm", RuleInput::Keys, check_alarms),
+    ("stuck", RuleInput::Mainstay, check_stuck_threads),
+    ("damage", RuleInput::Mainstay, check_damaged_pages),
+    ("undecodable", RuleInput::Values, check_undecodable_values),
+    ("member-down", RuleInput::Members, check_member_down),
+    ("member-behind", RuleInput::Status, check_member_lag),
+    ("archive", RuleInput::Archive, check_archive),
+    ("disk-space", RuleInput::Mainstay, check_disk_space),
+    ("quota", RuleInput::Metrics, check_quota),
+    ("compaction", RuleInput::Compaction, check_compaction),
+    ("dominant-prefix", RuleInput::Keys, check_dominant_prefix),
+    ("prefix-quota", RuleInput::Mainstay, check_prefix_quota),
+    ("rewritten-key", RuleInput::Traffic, check_rewritten_key),
+    ("large-value", RuleInput::Keys, check_large_value),
+    ("slow-sync", RuleInput::Metrics, check_slow_sync),
+    ("slow-peer", RuleInput::Metrics, check_slow_peer),
+    ("cpu-limit", RuleInput::Mainstay, check_cpu_limit),
+    ("memory", RuleInput::Mainstay, check_memory),
+    ("elections", RuleInput::Metrics, check_elections),
+    ("large-lists", RuleInput::Traffic, check_large_lists),
+    ("watchers", RuleInput::Watchers, check_watchers),
+    ("empty-leases", RuleInput::Leases, check_empty_leases),
+    ("certificate", RuleInput::Mainstay, check_certificate_expiry),
+    ("encryption", RuleInput::Values, check_encryption),
+    ("versions", RuleInput::Status, check_mixed_versions),
+    ("settings", RuleInput::Mainstay, check_settings),
 ];
 
-/// etcd's default, for a source that tells no quota.
-const DEFAULT_QUOTA: u64 = 2 << 30;
-/// Rules about load look at this much time.
-const RECENT_MILLIS: i64 = 300_000;
-const DAY_SECONDS: f64 = 86_400.0;
+/// Upstream's default quota, assumed if the source does not report one.
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+/// How far back the rules about load look.
+const LOAD_WINDOW_MILLIS: i64 = 300_000;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 
-fn found(
+/// Builds the result of a rule that has fired. `ClusterFacts::diagnose` fills in the rule name.
+fn report_finding(
     severity: Severity,
     problem: String,
-    why: impl Into<String>,
-    next: impl Into<String>,
+    cause: impl Into<String>,
+    next_step: impl Into<String>,
 ) -> Option<Finding> {
-    Some(Finding { rule: "", severity, problem, why: why.into(), next: next.into() })
+    Some(Finding { rule: "", severity, problem, why: cause.into(), next: next_step.into() })
 }
 
-fn percent(part: u64, whole: u64) -> String {
+fn format_percent(part: u64, whole: u64) -> String {
     Cell::Percent(share(part, whole)).text()
 }
 
-impl Facts {
-    fn quota(&self) -> u64 {
-        self.state.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA)
+impl ClusterFacts {
+    fn quota_bytes(&self) -> u64 {
+        self.state.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA_BYTES)
     }
 
-    fn member(&self, is_it: impl Fn(&Member) -> bool) -> Option<&Member> {
-        self.state.members.iter().find(|member| is_it(member))
+    fn find_member(&self, predicate: impl Fn(&Member) -> bool) -> Option<&Member> {
+        self.state.members.iter().find(|member| predicate(member))
     }
 
-    /// Returns the first member with a metric above 0, and the value.
-    fn raised(&self, metric: &str) -> Option<(&Member, f64)> {
-        self.state
-            .members
-            .iter()
-            .find_map(|it| Some((it, it.metrics.get(metric).filter(|value| *value > 0.0)?)))
+    /// Returns the first member on which `metric` is positive, and the metric's value.
+    fn find_positive_metric(&self, metric: &str) -> Option<(&Member, f64)> {
+        self.state.members.iter().find_map(|member| {
+            Some((member, member.metrics.get(metric).filter(|value| *value > 0.0)?))
+        })
     }
 
-    /// Returns the seconds since the time in a metric.
-    fn age(&self, member: &Member, metric: &str) -> Option<f64> {
+    /// Returns the seconds elapsed since the Unix timestamp in `metric`, if it is set.
+    fn metric_age_seconds(&self, member: &Member, metric: &str) -> Option<f64> {
         member
             .metrics
             .get(metric)
             .filter(|time| *time > 0.0)
-            .map(|time| self.now as f64 / 1000.0 - time)
+            .map(|time| self.now_ms as f64 / 1000.0 - time)
     }
 
-    /// Returns what fills the db, and the next step.
-    fn filling(&self) -> (String, String) {
+    /// Returns a sentence about what uses most of the database, and a command to run next.
+    fn explain_db_size(&self) -> (String, String) {
         let total = &self.storage.total;
         let db = self.state.db().unwrap_or_default();
-        let free = db.bytes.saturating_sub(db.bytes_in_use);
+        let free_bytes = db.bytes.saturating_sub(db.bytes_in_use);
+
         match self.storage.rows.first() {
-            _ if free > db.bytes / 2 => (
-                format!("{} of the file consists of free pages.", format_bytes(free)),
+            _ if free_bytes > db.bytes / 2 => (
+                format!("{} of the file consists of free pages.", format_bytes(free_bytes)),
                 "etcdctl defrag --cluster".into(),
             ),
             _ if self.history_bytes() > total.live_bytes => (
                 format!("History uses {}.", format_bytes(self.history_bytes())),
                 format!("etcdctl compaction {} && etcdctl defrag --cluster", db.revision),
             ),
-            Some(it) => {
-                let why = format!(
+            Some(largest_row) => {
+                let cause = format!(
                     "{} holds {} of the data.",
-                    self.storage.name_of(it).text(),
-                    percent(stored_bytes(it), stored_bytes(total))
+                    self.storage.name_of(largest_row).text(),
+                    format_percent(stored_bytes(largest_row), stored_bytes(total))
                 );
-                (why, format!("etcdctl du {}", shell_word(&it.prefix)))
+                (cause, format!("etcdctl du {}", shell_word(&largest_row.prefix)))
             }
             None => ("The database has no keys.".into(), "etcdctl du".into()),
         }
     }
 
-    /// For upstream etcd this is an estimate: pages that hold only live keys may be half empty.
+    /// Returns the size of the history. For upstream etcd this is a conservative estimate, which
+    /// allows for the pages of live keys being half empty.
     fn history_bytes(&self) -> u64 {
         let total = &self.storage.total;
         let db = self.state.db().unwrap_or_default();
@@ -135,14 +137,19 @@ impl Facts {
     }
 }
 
-fn quorum(facts: &Facts) -> Option<Finding> {
-    if facts.member(|it| it.status.as_ref().is_some_and(|status| status.leader != 0)).is_some() {
+fn check_quorum(facts: &ClusterFacts) -> Option<Finding> {
+    if facts
+        .find_member(|member| member.status.as_ref().is_some_and(|status| status.leader != 0))
+        .is_some()
+    {
         return None;
     }
-    let voters = || facts.state.members.iter().filter(|it| !it.is_learner);
-    let up = voters().filter(|it| it.status.is_some()).count();
-    let all = voters().count();
-    let (why, next) = if up > all / 2 {
+
+    let voters = || facts.state.members.iter().filter(|member| !member.is_learner);
+    let responding_voters = voters().filter(|member| member.status.is_some()).count();
+    let voter_count = voters().count();
+
+    let (cause, next_step) = if responding_voters > voter_count / 2 {
         (
             "Enough voting members respond, but they cannot reach each other or an election \
              is in progress."
@@ -151,42 +158,50 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         )
     } else {
         (
-            format!("Only {up} of {all} voting members respond."),
+            format!("Only {responding_voters} of {voter_count} voting members respond."),
             "Start the other members. If they are lost, keep all remaining data directories and \
              run etcdutl recover on them: they are newer than any snapshot.",
         )
     };
-    found(Critical, "The cluster has no leader and cannot accept writes.".into(), why, next)
-}
 
-fn alarm(facts: &Facts) -> Option<Finding> {
-    let alarm = facts.state.alarms.iter().map(|it| it.alarm()).max()?;
-    if alarm == AlarmType::Corrupt {
-        let why = "The data of a member differs from that of the others.";
-        return found(
-            Critical,
-            "The CORRUPT alarm is active.".into(),
-            why,
-            "etcdctl alarm list; etcdctl endpoint hashkv --cluster",
-        );
-    }
-    let (why, next) = match facts.raised("mainstay_disk_full") {
-        Some((member, _)) => {
-            (format!("The disk of {} is full.", member.name), "Free up disk space".to_owned())
-        }
-        None => facts.filling(),
-    };
-    found(
+    report_finding(
         Critical,
-        "The NOSPACE alarm is active, so writes are rejected.".into(),
-        why,
-        format!("{next}; then etcdctl alarm disarm"),
+        "The cluster has no leader and cannot accept writes.".into(),
+        cause,
+        next_step,
     )
 }
 
-fn stuck(facts: &Facts) -> Option<Finding> {
-    let (member, _) = facts.raised("mainstay_stuck_threads")?;
-    found(
+fn check_alarms(facts: &ClusterFacts) -> Option<Finding> {
+    let alarm = facts.state.alarms.iter().map(|alarm| alarm.alarm()).max()?;
+    if alarm == AlarmType::Corrupt {
+        let cause = "The data of a member differs from that of the others.";
+        return report_finding(
+            Critical,
+            "The CORRUPT alarm is active.".into(),
+            cause,
+            "etcdctl alarm list; etcdctl endpoint hashkv --cluster",
+        );
+    }
+
+    let (cause, next_step) = match facts.find_positive_metric("mainstay_disk_full") {
+        Some((member, _)) => {
+            (format!("The disk of {} is full.", member.name), "Free up disk space".to_owned())
+        }
+        None => facts.explain_db_size(),
+    };
+
+    report_finding(
+        Critical,
+        "The NOSPACE alarm is active, so writes are rejected.".into(),
+        cause,
+        format!("{next_step}; then etcdctl alarm disarm"),
+    )
+}
+
+fn check_stuck_threads(facts: &ClusterFacts) -> Option<Finding> {
+    let (member, _) = facts.find_positive_metric("mainstay_stuck_threads")?;
+    report_finding(
         Critical,
         format!("A thread of {} is making no progress.", member.name),
         "The most common cause is an unresponsive disk.",
@@ -194,14 +209,15 @@ fn stuck(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn damage(facts: &Facts) -> Option<Finding> {
-    let (member, pages) = facts.raised("mainstay_db_damaged_pages_total")?;
+fn check_damaged_pages(facts: &ClusterFacts) -> Option<Finding> {
+    let (member, damaged_pages) = facts.find_positive_metric("mainstay_db_damaged_pages_total")?;
+
     let problem = format!(
         "{} has found {} in its database.",
         member.name,
-        plural(pages as u64, "damaged page", "damaged pages")
+        plural(damaged_pages as u64, "damaged page", "damaged pages")
     );
-    found(
+    report_finding(
         Critical,
         problem,
         "The disk returned different data than was written.",
@@ -210,33 +226,35 @@ fn damage(facts: &Facts) -> Option<Finding> {
     )
 }
 
-/// Combines the members' metrics as the alert rules do.
-fn archive(facts: &Facts) -> Option<Finding> {
+/// Checks the archive's health. Combines the members' metrics in the same way as the alert rules.
+fn check_archive(facts: &ClusterFacts) -> Option<Finding> {
     let members = &facts.state.members;
-    let lag = |member: &Member| member.metrics.get("mainstay_archive_lag_seconds");
+    let read_lag = |member: &Member| member.metrics.get("mainstay_archive_lag_seconds");
     // Only the member that writes the archive reads it back, so its result takes precedence.
     let writers =
         members.iter().filter(|member| member.metrics.get("mainstay_archive_active") > Some(0.0));
-    let lag = writers
-        .filter_map(lag)
+    let lag_seconds = writers
+        .filter_map(read_lag)
         .reduce(f64::min)
-        .or_else(|| members.iter().filter_map(lag).reduce(f64::min))?;
-    let latest = |metric| {
-        let seconds = members.iter().filter_map(|member| member.metrics.get(metric));
-        (seconds.fold(0.0, f64::max) * 1000.0) as u64
+        .or_else(|| members.iter().filter_map(read_lag).reduce(f64::min))?;
+
+    let latest_timestamp_ms = |metric| {
+        let timestamps = members.iter().filter_map(|member| member.metrics.get(metric));
+        (timestamps.fold(0.0, f64::max) * 1000.0) as u64
     };
 
-    let now = facts.now.cast_unsigned();
+    let now_ms = facts.now_ms.cast_unsigned();
     let health = Health {
         // The lag does not depend on this machine's clock.
-        restorable_until: now.saturating_sub((lag * 1000.0) as u64),
-        oldest_base: latest("mainstay_archive_oldest_base_timestamp_seconds"),
-        newest_base: latest("mainstay_archive_base_timestamp_seconds"),
-        verified: latest("mainstay_archive_verified_timestamp_seconds"),
-        has_conflict: facts.raised("mainstay_archive_conflict").is_some(),
+        restorable_until: now_ms.saturating_sub((lag_seconds * 1000.0) as u64),
+        oldest_base: latest_timestamp_ms("mainstay_archive_oldest_base_timestamp_seconds"),
+        newest_base: latest_timestamp_ms("mainstay_archive_base_timestamp_seconds"),
+        verified: latest_timestamp_ms("mainstay_archive_verified_timestamp_seconds"),
+        has_conflict: facts.find_positive_metric("mainstay_archive_conflict").is_some(),
     };
-    let problem = health.check(now).err()?;
-    found(
+    let problem = health.check(now_ms).err()?;
+
+    report_finding(
         Warning,
         format!("The backup needs attention: {problem}."),
         problem.explanation(),
@@ -244,14 +262,15 @@ fn archive(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn undecodable(facts: &Facts) -> Option<Finding> {
+fn check_undecodable_values(facts: &ClusterFacts) -> Option<Finding> {
     let values = facts.values.as_ref()?;
     let (key, error) = values.undecodable.first()?;
+
     let problem = format!(
         "{} cannot be decoded, so every list request for the resource fails.",
         plural(values.undecodable_count, "value", "values")
     );
-    found(
+    report_finding(
         Critical,
         problem,
         format!("{}: {error}.", Cell::Key(key.clone()).text()),
@@ -259,36 +278,42 @@ fn undecodable(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn member_down(facts: &Facts) -> Option<Finding> {
-    let member = facts.member(|it| it.status.is_none())?;
-    let down =
-        facts.state.members.iter().filter(|it| it.status.is_none()).map(|it| it.name.as_str());
-    let why = format!("{} {}.", member.url, member.lack.as_deref().unwrap_or_default());
-    found(
+fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
+    let member = facts.find_member(|member| member.status.is_none())?;
+    let unreachable_names = facts
+        .state
+        .members
+        .iter()
+        .filter(|member| member.status.is_none())
+        .map(|member| member.name.as_str());
+    let cause = format!("{} {}.", member.url, member.lack.as_deref().unwrap_or_default());
+
+    report_finding(
         Warning,
-        format!("No response from {}.", down.collect::<Vec<_>>().join(", ")),
-        why.trim_start(),
+        format!("No response from {}.", unreachable_names.collect::<Vec<_>>().join(", ")),
+        cause.trim_start(),
         "Check its log. If the member is lost and the others have a quorum, keep its data \
          directory and replace it: etcdctl member remove",
     )
 }
 
-fn member_behind(facts: &Facts) -> Option<Finding> {
+fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
     if let Some(member) = facts
-        .member(|member| member.status.as_ref().is_some_and(|status| status.leader == 0))
-        .filter(|_| facts.member(Member::leads).is_some())
+        .find_member(|member| member.status.as_ref().is_some_and(|status| status.leader == 0))
+        .filter(|_| facts.find_member(Member::leads).is_some())
     {
-        return found(
+        return report_finding(
             Warning,
             format!("{} has no leader.", member.name),
             "It cannot reach the other members.",
             "etcdctl events",
         );
     }
-    // etcd refuses proposals at this distance between commit and apply.
-    let member = facts.member(|it| facts.state.lag(it) > Some(5000))?;
+
+    // Upstream rejects proposals once the applied index is this far behind the commit index.
+    let member = facts.find_member(|member| facts.state.lag(member) > Some(5000))?;
     let problem = format!("{} is {} entries behind.", member.name, count(facts.state.lag(member)?));
-    found(
+    report_finding(
         Warning,
         problem,
         "It is catching up, or its disk or its network is too slow.",
@@ -296,24 +321,29 @@ fn member_behind(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn disk_space(facts: &Facts) -> Option<Finding> {
-    let free = |it: &Member| it.metrics.get("mainstay_disk_free_bytes").map(|bytes| bytes as u64);
-    if let Some((member, _)) = facts.raised("mainstay_disk_full") {
-        return found(
+fn check_disk_space(facts: &ClusterFacts) -> Option<Finding> {
+    let free_bytes =
+        |member: &Member| member.metrics.get("mainstay_disk_free_bytes").map(|bytes| bytes as u64);
+    if let Some((member, _)) = facts.find_positive_metric("mainstay_disk_full") {
+        return report_finding(
             Critical,
             format!("The disk of {} is full.", member.name),
             "The member cannot accept writes until space is available.",
             "Free up disk space.",
         );
     }
-    let needed = |it: &Member| {
-        it.db().map_or(0, |db| db.bytes_in_use)
-            + it.metrics.get("mainstay_disk_reserve_bytes").unwrap_or_default() as u64
+
+    let required_bytes = |member: &Member| {
+        member.db().map_or(0, |db| db.bytes_in_use)
+            + member.metrics.get("mainstay_disk_reserve_bytes").unwrap_or_default() as u64
     };
-    let member = facts.member(|it| free(it).is_some_and(|free| free < needed(it)))?;
+    let member = facts.find_member(|member| {
+        free_bytes(member).is_some_and(|bytes| bytes < required_bytes(member))
+    })?;
+
     let problem =
-        format!("The disk of {} has only {} free.", member.name, format_bytes(free(member)?));
-    found(
+        format!("The disk of {} has only {} free.", member.name, format_bytes(free_bytes(member)?));
+    report_finding(
         Warning,
         problem,
         "A defragmentation or a snapshot from the leader needs space for a second copy of the \
@@ -322,129 +352,162 @@ fn disk_space(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn quota(facts: &Facts) -> Option<Finding> {
+fn check_quota(facts: &ClusterFacts) -> Option<Finding> {
     let db = facts.state.db().filter(|_| facts.state.alarms.is_empty())?;
-    let part = share(db.bytes, db.quota?);
-    let hours = hours_left(&facts.state).filter(|hours| *hours < 24.0 && part > 0.25);
-    let (why, next) = facts.filling();
-    let (problem, why) = match hours.zip(hourly_growth(&facts.state)) {
-        Some((hours, growth)) => (
+    let used_fraction = share(db.bytes, db.quota?);
+    let hours_to_quota =
+        hours_left(&facts.state).filter(|hours| *hours < 24.0 && used_fraction > 0.25);
+
+    let (cause, next_step) = facts.explain_db_size();
+    let (problem, cause) = match hours_to_quota.zip(hourly_growth(&facts.state)) {
+        Some((hours, growth_bytes)) => (
             format!(
                 "The database will reach its quota in about {}.",
                 duration((hours * 3.6e9) as u64)
             ),
-            format!("It is growing by {} per hour. {why}", format_bytes(growth)),
+            format!("It is growing by {} per hour. {cause}", format_bytes(growth_bytes)),
         ),
-        None if part >= 0.8 => {
-            (format!("The database uses {} of its quota.", Cell::Percent(part).text()), why)
-        }
+        None if used_fraction >= 0.8 => (
+            format!("The database uses {} of its quota.", Cell::Percent(used_fraction).text()),
+            cause,
+        ),
         None => return None,
     };
-    found(
-        if part >= 0.95 || hours.is_some_and(|it| it < 12.0) { Critical } else { Warning },
-        problem,
-        why,
-        next,
-    )
+
+    let is_critical = used_fraction >= 0.95 || hours_to_quota.is_some_and(|hours| hours < 12.0);
+    report_finding(if is_critical { Critical } else { Warning }, problem, cause, next_step)
 }
 
-fn compaction(facts: &Facts) -> Option<Finding> {
+fn check_compaction(facts: &ClusterFacts) -> Option<Finding> {
     let db = facts.state.db()?;
-    let history = facts.history_bytes();
-    let live = facts.storage.total.live_bytes;
-    let since = |it: &Member| {
+    let history_bytes = facts.history_bytes();
+    let live_bytes = facts.storage.total.live_bytes;
+    if history_bytes <= live_bytes.saturating_mul(2).max(facts.quota_bytes() / 100) {
+        return None;
+    }
+
+    let seconds_since_compaction = |member: &Member| {
         facts
-            .age(it, "etcd_debugging_mvcc_db_compaction_last")
-            .or_else(|| facts.age(it, "process_start_time_seconds"))
+            .metric_age_seconds(member, "etcd_debugging_mvcc_db_compaction_last")
+            .or_else(|| facts.metric_age_seconds(member, "process_start_time_seconds"))
     };
-    let why = match facts.state.fullest().and_then(since) {
+    let cause = match facts.state.fullest().and_then(seconds_since_compaction) {
         _ if db.compact_revision? <= 0 => "The history has never been compacted.",
-        Some(seconds) if seconds > DAY_SECONDS => "The history has not been compacted for a day.",
+        Some(seconds) if seconds > SECONDS_PER_DAY => {
+            "The history has not been compacted for a day."
+        }
         _ => return None,
     };
+
     let problem = format!(
         "History uses {}, while the live keys use only {}.",
-        format_bytes(history),
-        format_bytes(live)
+        format_bytes(history_bytes),
+        format_bytes(live_bytes)
     );
-    let next = format!(
+    let next_step = format!(
         "etcdctl compaction {}; then start the members with --auto-compaction-retention=1h",
         db.revision
     );
-    found(Warning, problem, why, next)
-        .filter(|_| history > live.saturating_mul(2).max(facts.quota() / 100))
+    report_finding(Warning, problem, cause, next_step)
 }
 
-fn dominant_prefix(facts: &Facts) -> Option<Finding> {
-    let total = facts.storage.total.live_bytes;
-    let top = facts.storage.rows.iter().max_by_key(|it| it.live_bytes)?;
-    // An application with a single prefix is no fault.
-    let dominates = top.prefix.starts_with(b"/registry/")
-        && top.live_bytes > (total / 2).max(facts.quota() / 4);
+fn check_dominant_prefix(facts: &ClusterFacts) -> Option<Finding> {
+    let total_bytes = facts.storage.total.live_bytes;
+    let largest_row = facts.storage.rows.iter().max_by_key(|row| row.live_bytes)?;
+    // Only Kubernetes prefixes count: other applications often keep all keys under one prefix.
+    let is_dominant = largest_row.prefix.starts_with(b"/registry/")
+        && largest_row.live_bytes > (total_bytes / 2).max(facts.quota_bytes() / 4);
+    if !is_dominant {
+        return None;
+    }
+
     let problem = format!(
         "{} holds {} of the live data.",
-        facts.storage.name_of(top).text(),
-        percent(top.live_bytes, total)
+        facts.storage.name_of(largest_row).text(),
+        format_percent(largest_row.live_bytes, total_bytes)
     );
-    let why = format!(
+    let cause = format!(
         "{} use {}. Delete objects with kubectl, not directly in etcd.",
-        plural(top.keys, "key", "keys"),
-        format_bytes(top.live_bytes)
+        plural(largest_row.keys, "key", "keys"),
+        format_bytes(largest_row.live_bytes)
     );
-    found(Warning, problem, why, format!("etcdctl du {}", shell_word(&top.prefix)))
-        .filter(|_| dominates)
+    report_finding(
+        Warning,
+        problem,
+        cause,
+        format!("etcdctl du {}", shell_word(&largest_row.prefix)),
+    )
 }
 
-fn prefix_quota(facts: &Facts) -> Option<Finding> {
+fn check_prefix_quota(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
-        let mut both = member
+        let mut quotas_with_usage = member
             .metrics
             .samples("mainstay_prefix_quota_bytes")
             .zip(member.metrics.samples("mainstay_prefix_quota_used_bytes"));
-        let ((labels, quota), (_, used)) =
-            both.find(|((_, quota), (_, used))| *used >= quota * 0.9)?;
+        let ((labels, quota_bytes), (_, used_bytes)) = quotas_with_usage
+            .find(|((_, quota_bytes), (_, used_bytes))| *used_bytes >= quota_bytes * 0.9)?;
+
         let prefix = label(labels, "prefix");
-        let problem = format!("{prefix} uses {} of its quota.", percent(used as u64, quota as u64));
-        let why =
-            format!("At {}, new keys are rejected (--prefix-quota).", format_bytes(quota as u64));
-        found(
-            if used >= quota { Critical } else { Warning },
+        let problem = format!(
+            "{prefix} uses {} of its quota.",
+            format_percent(used_bytes as u64, quota_bytes as u64)
+        );
+        let cause = format!(
+            "At {}, new keys are rejected (--prefix-quota).",
+            format_bytes(quota_bytes as u64)
+        );
+        report_finding(
+            if used_bytes >= quota_bytes { Critical } else { Warning },
             problem,
-            why,
+            cause,
             format!("etcdctl du {}", shell_word(prefix.as_bytes())),
         )
     })
 }
 
-fn rewritten_key(facts: &Facts) -> Option<Finding> {
-    let traffic = Traffic::since(&facts.state, facts.now - RECENT_MILLIS);
+fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
+    let traffic = Traffic::since(&facts.state, facts.now_ms - LOAD_WINDOW_MILLIS);
     let writes = traffic
         .keys
         .iter()
         .filter(|row| matches!(row.operation.as_str(), "put" | "update" | "txn"));
-    let sum =
+    let top_key =
         sums(writes, |row| &row.name).into_iter().max_by_key(|sum| sum.counts.request_bytes)?;
-    let [rate, bytes] =
-        [sum.counts.requests, sum.counts.request_bytes].map(|it| it as f64 / traffic.seconds);
+
+    let writes_per_second = top_key.counts.requests as f64 / traffic.seconds;
+    let bytes_per_second = top_key.counts.request_bytes as f64 / traffic.seconds;
+    if top_key.counts.requests < 100 || writes_per_second < 1.0 || bytes_per_second < 100_000.0 {
+        return None;
+    }
+
     let problem = format!(
         "{} is written {} times per second.",
-        Cell::Key(sum.top.name.clone()).text(),
-        Cell::Rate(rate).text()
+        Cell::Key(top_key.top.name.clone()).text(),
+        Cell::Rate(writes_per_second).text()
     );
-    let why = format!("That adds {} of history per minute.", format_bytes((bytes * 60.0) as u64));
-    found(Warning, problem, why, format!("etcdctl history {}", shell_word(&sum.top.name)))
-        .filter(|_| sum.counts.requests >= 100 && rate >= 1.0 && bytes >= 100_000.0)
+    let cause = format!(
+        "That adds {} of history per minute.",
+        format_bytes((bytes_per_second * 60.0) as u64)
+    );
+    report_finding(
+        Warning,
+        problem,
+        cause,
+        format!("etcdctl history {}", shell_word(&top_key.top.name)),
+    )
 }
 
-fn large_value(facts: &Facts) -> Option<Finding> {
-    // Kubernetes allows a mebibyte in a ConfigMap or a Secret.
-    let row = facts.largest.first().filter(|row| row.live_bytes > 1_300_000)?;
+fn check_large_value(facts: &ClusterFacts) -> Option<Finding> {
+    // The threshold is above the 1 MiB that Kubernetes allows in a ConfigMap or a Secret.
+    let row = facts.largest_keys.first().filter(|row| row.live_bytes > 1_300_000)?;
+
     let problem = format!(
         "{} has a size of {}.",
         Cell::Key(row.key.clone()).text(),
         format_bytes(row.live_bytes)
     );
-    found(
+    report_finding(
         Warning,
         problem,
         "By default, a member rejects requests larger than 1.5 MiB (--max-request-bytes).",
@@ -452,285 +515,334 @@ fn large_value(facts: &Facts) -> Option<Finding> {
     )
 }
 
-fn slow_sync(facts: &Facts) -> Option<Finding> {
+fn check_slow_sync(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
-        let syncs = if member.is_mainstay {
-            member.since(facts.now - RECENT_MILLIS).syncs
+        let sync_buckets = if member.is_mainstay {
+            member.since(facts.now_ms - LOAD_WINDOW_MILLIS).syncs
         } else {
             member.metrics.syncs()
         };
-        // The threshold is that of etcd's alert. One slow sync of a few says nothing.
-        let p99 = percentile(&syncs, 0.99)
-            .filter(|micros| *micros > 500_000 && syncs.iter().sum::<u64>() >= 100)?;
-        let why = format!("1% of its log syncs take {} or more.", duration(p99));
-        found(Warning, format!("The disk of {} is slow.", member.name), why, "etcdctl slow")
+        // The threshold matches upstream's alert rule. A p99 needs 100 samples to be meaningful.
+        let p99_micros = percentile(&sync_buckets, 0.99)
+            .filter(|micros| *micros > 500_000 && sync_buckets.iter().sum::<u64>() >= 100)?;
+
+        let cause = format!("1% of its log syncs take {} or more.", duration(p99_micros));
+        report_finding(
+            Warning,
+            format!("The disk of {} is slow.", member.name),
+            cause,
+            "etcdctl slow",
+        )
     })
 }
 
-fn slow_peer(facts: &Facts) -> Option<Finding> {
+fn check_slow_peer(facts: &ClusterFacts) -> Option<Finding> {
     let members = &facts.state.members;
-    members.iter().flat_map(|from| members.iter().map(move |to| (from, to))).find_map(
-        |(from, to)| {
-            let probes =
-                from.metrics.buckets("etcd_network_peer_round_trip_time_seconds", |labels| {
-                    label(labels, "To") == format!("{:x}", to.id)
+    members.iter().flat_map(|member| members.iter().map(move |peer| (member, peer))).find_map(
+        |(member, peer)| {
+            let round_trip_buckets =
+                member.metrics.buckets("etcd_network_peer_round_trip_time_seconds", |labels| {
+                    label(labels, "To") == format!("{:x}", peer.id)
                 });
-            let median = percentile(&probes, 0.5)
-                .filter(|micros| *micros > 150_000 && probes.iter().sum::<u64>() >= 5)?;
-            let why = format!("Half of the round trips take {} or more.", duration(median));
-            found(
+            let median_micros = percentile(&round_trip_buckets, 0.5).filter(|micros| {
+                *micros > 150_000 && round_trip_buckets.iter().sum::<u64>() >= 5
+            })?;
+
+            let cause =
+                format!("Half of the round trips take {} or more.", duration(median_micros));
+            report_finding(
                 Warning,
-                format!("The network from {} to {} is slow.", from.name, to.name),
-                why,
+                format!("The network from {} to {} is slow.", member.name, peer.name),
+                cause,
                 "Check the network and --heartbeat-interval.",
             )
         },
     )
 }
 
-fn cpu_limit(facts: &Facts) -> Option<Finding> {
+fn check_cpu_limit(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
-        let period = member.since(facts.now - RECENT_MILLIS);
-        let part = Some(period.throttled_micros as f64 / 1e6 / seconds_of(&period))
-            .filter(|part| *part > 0.1)?;
-        let why = format!(
+        let period = member.since(facts.now_ms - LOAD_WINDOW_MILLIS);
+        let throttled_fraction = period.throttled_micros as f64 / 1e6 / seconds_of(&period);
+        if throttled_fraction <= 0.1 {
+            return None;
+        }
+
+        let cause = format!(
             "Its cgroup was throttled {} of the time.",
-            Cell::Percent(part.min(1.0)).text()
+            Cell::Percent(throttled_fraction.min(1.0)).text()
         );
-        found(
+        report_finding(
             Warning,
             format!("{} is throttled by its CPU limit.", member.name),
-            why,
+            cause,
             "Remove the CPU limit from its container or systemd unit.",
         )
     })
 }
 
-fn memory(facts: &Facts) -> Option<Finding> {
+fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
         if let Some(holder) = member.activity.memory_holders.last() {
             let client = &holder.client;
-            let bytes = format_bytes(holder.bytes);
-            let why =
-                format!("The client at {client} holds most of it: {bytes} for {}.", holder.account);
-            let next = "Make that client request less data at a time, or raise the memory limit.";
-            return found(
+            let size = format_bytes(holder.bytes);
+            let cause =
+                format!("The client at {client} holds most of it: {size} for {}.", holder.account);
+            let next_step =
+                "Make that client request less data at a time, or raise the memory limit.";
+            return report_finding(
                 Warning,
                 format!("{} is low on memory for clients.", member.name),
-                why,
-                next,
+                cause,
+                next_step,
             );
         }
-        let index = member.memory("index");
-        let budget = member.metrics.get("mainstay_memory_budget_bytes")? as u64;
+
+        let index_bytes = member.memory("index");
+        let budget_bytes = member.metrics.get("mainstay_memory_budget_bytes")? as u64;
+        if index_bytes <= budget_bytes / 2 {
+            return None;
+        }
+
         let problem =
             format!("The key index of {} uses more than half of its memory budget.", member.name);
-        let why = format!(
+        let cause = format!(
             "Keys, their history and leases use {} of {}.",
-            format_bytes(index),
-            format_bytes(budget)
+            format_bytes(index_bytes),
+            format_bytes(budget_bytes)
         );
-        found(Warning, problem, why, "Compact, delete keys, or raise the memory limit.")
-            .filter(|_| index > budget / 2)
+        report_finding(Warning, problem, cause, "Compact, delete keys, or raise the memory limit.")
     })
 }
 
-fn elections(facts: &Facts) -> Option<Finding> {
-    let mut unplanned = events::entries(&facts.state);
-    unplanned.retain(|it| it.kind == EventKind::Election && !it.is_planned);
-    if let [_, _, .., last] = &unplanned[..] {
-        let problem = format!("The leader has changed {} times in an hour.", unplanned.len());
-        return found(
+fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
+    let mut unplanned_elections = events::entries(&facts.state);
+    unplanned_elections.retain(|event| event.kind == EventKind::Election && !event.is_planned);
+    if let [_, _, .., last_election] = &unplanned_elections[..] {
+        let problem =
+            format!("The leader has changed {} times in an hour.", unplanned_elections.len());
+        return report_finding(
             Warning,
             problem,
-            format!("{} won the last election {}.", last.member, last.detail),
+            format!("{} won the last election {}.", last_election.member, last_election.detail),
             "etcdctl events",
         );
     }
-    facts.state.members.iter().filter(|it| !it.is_mainstay).find_map(|member| {
-        let changes = member.metrics.get("etcd_server_leader_changes_seen_total")?;
-        let hours = facts.age(member, "process_start_time_seconds")? / 3600.0;
+
+    // Upstream members record no events, so use the average rate since their startup.
+    facts.state.members.iter().filter(|member| !member.is_mainstay).find_map(|member| {
+        let leader_changes = member.metrics.get("etcd_server_leader_changes_seen_total")?;
+        let uptime_hours = facts.metric_age_seconds(member, "process_start_time_seconds")? / 3600.0;
+        let is_too_frequent = leader_changes > 2.0 + 3.0 * uptime_hours.max(1.0);
+        if !is_too_frequent {
+            return None;
+        }
+
         let problem = format!(
-            "{} has seen {changes} leaders in {}.",
+            "{} has seen {leader_changes} leaders in {}.",
             member.name,
-            duration((hours * 3.6e9) as u64)
+            duration((uptime_hours * 3.6e9) as u64)
         );
-        found(
+        report_finding(
             Warning,
             problem,
             "Upstream etcd does not report the cause.",
             "Search the logs for \"slow fdatasync\".",
         )
-        .filter(|_| changes > 2.0 + 3.0 * hours.max(1.0))
     })
 }
 
-fn large_lists(facts: &Facts) -> Option<Finding> {
-    let traffic = Traffic::since(&facts.state, facts.now - RECENT_MILLIS);
+fn check_large_lists(facts: &ClusterFacts) -> Option<Finding> {
+    let traffic = Traffic::since(&facts.state, facts.now_ms - LOAD_WINDOW_MILLIS);
     let lists = sums(traffic.groups.iter().filter(|row| row.operation == "list all"), |row| {
         (&row.client, &row.name)
     });
-    // Clients list once when they start.
-    let sum = lists.iter().find(|it| {
-        it.counts.requests >= 5 && it.counts.response_bytes / it.counts.requests >= 8 << 20
+    // A single full list at client startup is normal, so only repeated lists are reported.
+    let sum = lists.iter().find(|sum| {
+        sum.counts.requests >= 5 && sum.counts.response_bytes / sum.counts.requests >= 8 << 20
     })?;
+
     let problem = format!(
         "{} repeatedly lists {} without a limit.",
         client_of(sum.top),
         Cell::Prefix(sum.top.name.clone()).text()
     );
-    let why = format!(
+    let cause = format!(
         "Each of {} responses used {} of memory.",
         count(sum.counts.requests),
         format_bytes(sum.counts.response_bytes / sum.counts.requests)
     );
-    found(
+    report_finding(
         Warning,
         problem,
-        why,
+        cause,
         "Make the client paginate or use a watch. If the client is kube-apiserver, its audit \
          log identifies the original caller.",
     )
 }
 
-fn watchers(facts: &Facts) -> Option<Finding> {
-    let (_, it) = facts
+fn check_watchers(facts: &ClusterFacts) -> Option<Finding> {
+    let (_, group) = facts
         .watchers
         .iter()
-        .find(|(_, it)| it.blocked > 0 && it.lag >= 1000 || it.watchers >= 10_000)?;
-    let prefix = Cell::Prefix(it.prefix.clone()).text();
-    let (problem, why) = match it.blocked {
+        .find(|(_, group)| group.blocked > 0 && group.lag >= 1000 || group.watchers >= 10_000)?;
+
+    let prefix = Cell::Prefix(group.prefix.clone()).text();
+    let (problem, cause) = match group.blocked {
         0 => (
-            format!("{} has {} watchers on {prefix}.", it.client, count(it.watchers)),
+            format!("{} has {} watchers on {prefix}.", group.client, count(group.watchers)),
             "A client that never cancels its watches leaks them.".to_owned(),
         ),
         _ => (
-            format!("{} is not reading its events on {prefix}.", it.client),
+            format!("{} is not reading its events on {prefix}.", group.client),
             format!(
                 "It is {} revisions behind, and a compaction will cancel its watches.",
-                count(it.lag.unsigned_abs())
+                count(group.lag.unsigned_abs())
             ),
         ),
     };
-    found(Warning, problem, why, "etcdctl top --view watches")
+    report_finding(Warning, problem, cause, "etcdctl top --view watches")
 }
 
-fn leases(facts: &Facts) -> Option<Finding> {
+fn check_empty_leases(facts: &ClusterFacts) -> Option<Finding> {
     let leases = facts.leases.as_ref()?;
-    let empty =
-        Some(empty_leases(leases)).filter(|empty| *empty >= 1000 && *empty > leases.leases / 2)?;
-    let why = top_granter(&facts.state)
+    let empty_count = empty_leases(leases);
+    if empty_count < 1000 || empty_count <= leases.leases / 2 {
+        return None;
+    }
+
+    let cause = top_granter(&facts.state)
         .unwrap_or_else(|| "A client grants leases but neither uses nor revokes them.".to_owned());
-    found(
+    report_finding(
         Warning,
-        format!("{} of {} leases have no keys.", count(empty), count(leases.leases)),
-        why,
+        format!("{} of {} leases have no keys.", count(empty_count), count(leases.leases)),
+        cause,
         "etcdctl top --view leases",
     )
 }
 
-fn certificate(facts: &Facts) -> Option<Finding> {
-    let ends = facts.state.members.iter().flat_map(|member| {
+fn check_certificate_expiry(facts: &ClusterFacts) -> Option<Finding> {
+    let expiries = facts.state.members.iter().flat_map(|member| {
         member
             .metrics
             .samples("mainstay_tls_not_after_timestamp_seconds")
-            .map(move |it| (member, it))
+            .map(move |sample| (member, sample))
     });
-    let (member, (labels, end)) = ends.min_by(|a, b| a.1.1.total_cmp(&b.1.1))?;
-    let left = Some(end - facts.now as f64 / 1000.0).filter(|left| *left < 14.0 * DAY_SECONDS)?;
-    let when = if left > 0.0 {
-        format!("expires in {}", duration((left * 1e6) as u64))
+    let (member, (labels, not_after_seconds)) =
+        expiries.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b))?;
+    let remaining_seconds = not_after_seconds - facts.now_ms as f64 / 1000.0;
+    let expires_soon = remaining_seconds < 14.0 * SECONDS_PER_DAY;
+    if !expires_soon {
+        return None;
+    }
+
+    let expiry_text = if remaining_seconds > 0.0 {
+        format!("expires in {}", duration((remaining_seconds * 1e6) as u64))
     } else {
         "has expired".to_owned()
     };
-    let why = format!("{} has not been renewed.", label(labels, "file"));
-    found(
-        if left < DAY_SECONDS { Critical } else { Warning },
-        format!("A certificate of {} {when}.", member.name),
-        why,
+    let cause = format!("{} has not been renewed.", label(labels, "file"));
+    report_finding(
+        if remaining_seconds < SECONDS_PER_DAY { Critical } else { Warning },
+        format!("A certificate of {} {expiry_text}.", member.name),
+        cause,
         "Renew it: kubeadm certs renew all. The member does not need a restart.",
     )
 }
 
-fn encryption(facts: &Facts) -> Option<Finding> {
-    let (group, kinds) =
-        facts.values.as_ref()?.encryption.iter().find(|(_, kinds)| kinds.len() > 1)?;
-    let (name, (values, key)) = kinds.iter().min_by_key(|(_, (values, _))| *values)?;
+fn check_encryption(facts: &ClusterFacts) -> Option<Finding> {
+    let (group, usages) =
+        facts.values.as_ref()?.encryption.iter().find(|(_, usages)| usages.len() > 1)?;
+    let (name, rarest_usage) = usages.iter().min_by_key(|(_, usage)| usage.value_count)?;
+
     let problem = format!(
         "The values of {} are not all encrypted with the same key.",
         Cell::Prefix(group.clone()).text()
     );
-    let why = format!(
+    let cause = format!(
         "{} {}, such as {}.",
-        plural(*values, "has", "have"),
+        plural(rarest_usage.value_count, "has", "have"),
         name.as_deref().unwrap_or("no encryption"),
-        Cell::Key(key.clone()).text()
+        Cell::Key(rarest_usage.example_key.clone()).text()
     );
-    found(
+    report_finding(
         Warning,
         problem,
-        why,
-        "Before a key is retired, rewrite the objects: kubectl get RESOURCE -A -o json | kubectl replace -f -",
+        cause,
+        "Before a key is retired, rewrite the objects: kubectl get RESOURCE -A -o json | \
+         kubectl replace -f -",
     )
 }
 
-fn versions(facts: &Facts) -> Option<Finding> {
-    let versions =
-        facts.state.members.iter().flat_map(|it| &it.status).map(|it| it.version.as_str());
-    let minors: Vec<_> = versions
-        .filter_map(|it| Some(it.rsplit_once('.')?.0))
+fn check_mixed_versions(facts: &ClusterFacts) -> Option<Finding> {
+    let versions = facts
+        .state
+        .members
+        .iter()
+        .flat_map(|member| &member.status)
+        .map(|status| status.version.as_str());
+    let minor_versions: Vec<_> = versions
+        .filter_map(|version| Some(version.rsplit_once('.')?.0))
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect();
-    let problem = format!("The members run versions {}.", minors.join(" and "));
-    found(
+    if minor_versions.len() <= 1 {
+        return None;
+    }
+
+    let problem = format!("The members run versions {}.", minor_versions.join(" and "));
+    report_finding(
         Warning,
         problem,
         "An upgrade was started but has not been completed.",
         "etcdctl endpoint status --cluster -w table",
     )
-    .filter(|_| minors.len() > 1)
 }
 
-fn settings(facts: &Facts) -> Option<Finding> {
-    let all = || {
-        facts
-            .state
-            .members
-            .iter()
-            .flat_map(|member| member.activity.settings.iter().map(move |it| (member, it)))
-    };
-    if let Some((member, it)) = all().find(|(_, it)| it.value != it.value_at_start && it.until == 0)
-    {
-        let problem =
-            format!("{} is {:?} on {} only until it restarts.", it.name, it.value, member.name);
-        return found(
+fn check_settings(facts: &ClusterFacts) -> Option<Finding> {
+    let mut all_settings =
+        facts.state.members.iter().flat_map(|member| {
+            member.activity.settings.iter().map(move |setting| (member, setting))
+        });
+    // A change with an expiry time (`until`) is meant to be temporary, so it is not reported.
+    let changed_setting = all_settings
+        .find(|(_, setting)| setting.value != setting.value_at_start && setting.until == 0);
+    if let Some((member, setting)) = changed_setting {
+        let problem = format!(
+            "{} is {:?} on {} only until it restarts.",
+            setting.name, setting.value, member.name
+        );
+        return report_finding(
             Warning,
             problem,
             "The value was set with etcdctl settings.",
             format!(
                 "Add it to the member's flags, or run: etcdctl settings reset {}",
-                shell_word(it.name.as_bytes())
+                shell_word(setting.name.as_bytes())
             ),
         );
     }
+
     let quotas: BTreeSet<u64> = facts
         .state
         .members
         .iter()
-        .filter(|it| it.is_mainstay)
-        .filter_map(|it| it.db()?.quota)
+        .filter(|member| member.is_mainstay)
+        .filter_map(|member| member.db()?.quota)
         .collect();
-    let why = format!(
+    if quotas.len() <= 1 {
+        return None;
+    }
+
+    let cause = format!(
         "The quotas range from {} to {}, and reaching the smallest one stops all writes.",
         format_bytes(*quotas.first()?),
         format_bytes(*quotas.last()?)
     );
-    found(
+    report_finding(
         Warning,
         "The members have different quotas.".into(),
-        why,
+        cause,
         "Set the same --quota-backend-bytes on all members.",
     )
-    .filter(|_| quotas.len() > 1)
 }

@@ -1,4 +1,4 @@
-//! Reaches each member of a cluster, and asks what it has done.
+//! Connects to each member of a cluster, and fetches its status and recent activity.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,14 +12,16 @@ use tonic::{Code, Response, Status};
 
 use crate::{Member, Metrics, Span, State};
 
-/// Least time between two scrapes of upstream etcd, which is also the wait for the first rates.
+/// Minimum length of a period between two scrapes of an upstream member. The first report waits
+/// this long, because rates need two scrapes.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
-/// Periods that are kept for a member that is upstream etcd.
+/// Maximum number of periods kept for each upstream member.
 const SCRAPED_PERIODS_MAX: usize = 720;
-/// A member that needs longer for its status counts as down.
+/// A member that takes longer than this to report its status is considered down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the message of a call, unless that takes longer than `timeout`.
+/// Awaits a gRPC call and returns its message, or `DeadlineExceeded` after `timeout`.
+// RENAME within=call_with_timeout
 pub(crate) async fn within<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -28,27 +30,32 @@ pub(crate) async fn within<T>(
     Ok(result.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner())
 }
 
+/// Connections to the members of a cluster, which are reused from one report to the next.
+// RENAME Cluster=ClusterConnections
 pub(super) struct Cluster {
-    /// Goes to any of `endpoints`.
+    /// A client for calls that any of `endpoints` may serve.
     pub(super) client: Client,
     pub(super) timeout: Duration,
     endpoints: Vec<String>,
     options: Options,
+    /// Clients for individual members, by endpoint.
     connections: Mutex<BTreeMap<String, Client>>,
-    scrapes: Mutex<BTreeMap<u64, Scrapes>>,
+    /// The scrapes of upstream members, by member ID.
+    scrapes: Mutex<BTreeMap<u64, ScrapeHistory>>,
 }
 
-/// A member that has responded at an endpoint.
+/// A working connection to a member, with the status that the member reported on it.
 #[derive(Clone)]
-struct Reached {
+struct MemberConnection {
     endpoint: String,
     client: Client,
     status: api::StatusResponse,
 }
 
-/// The last samples of upstream etcd with their time, and the periods before them.
-struct Scrapes {
-    last: (i64, Metrics),
+/// The latest metrics of an upstream member, and the periods computed from earlier scrapes.
+struct ScrapeHistory {
+    last_scrape_ms: i64,
+    last_metrics: Metrics,
     periods: VecDeque<pb::Period>,
 }
 
@@ -69,122 +76,160 @@ impl Cluster {
         }
     }
 
-    async fn reach(&self, endpoint: &str) -> Result<Reached, Status> {
-        let known = self.connections.lock().remove(endpoint);
-        let client = match known {
+    async fn connect(&self, endpoint: &str) -> Result<MemberConnection, Status> {
+        let cached_client = self.connections.lock().remove(endpoint);
+        let client = match cached_client {
             Some(client) => client,
             None => Client::connect(endpoint, &self.options)
                 .await
-                .map_err(|why| Status::unavailable(why.to_string()))?,
+                .map_err(|error| Status::unavailable(error.to_string()))?,
         };
+
         let status =
             within(STATUS_TIMEOUT, client.maintenance().status(api::StatusRequest {})).await?;
-        // After a failure the next attempt connects and logs in anew.
+        // Cache the client only on success, so that a failure leads to a new connection and login.
         self.connections.lock().insert(endpoint.to_owned(), client.clone());
-        Ok(Reached { endpoint: endpoint.to_owned(), client, status })
+        Ok(MemberConnection { endpoint: endpoint.to_owned(), client, status })
     }
 
-    /// Returns all members. The given endpoints come before the URLs that members advertise, which
-    /// a tunnel or a container may not reach.
-    async fn members(&self) -> Result<Vec<(api::Member, Result<Reached, Status>)>, Status> {
-        let given = join_all(self.endpoints.iter().map(|endpoint| self.reach(endpoint))).await;
-        let given: Vec<Reached> = given.into_iter().flatten().collect();
-        // A learner of upstream etcd lists no members.
-        let client =
-            given.iter().find(|it| !it.status.is_learner).map_or(&self.client, |it| &it.client);
-        let listed =
+    /// Lists all members by name, and connects to each. The configured endpoints are preferred to
+    /// the advertised URLs, which may be unreachable through a tunnel or from a container.
+    async fn connect_to_members(
+        &self,
+    ) -> Result<Vec<(api::Member, Result<MemberConnection, Status>)>, Status> {
+        let attempts = join_all(self.endpoints.iter().map(|endpoint| self.connect(endpoint))).await;
+        let open_connections: Vec<MemberConnection> = attempts.into_iter().flatten().collect();
+
+        // An upstream learner rejects `MemberList`, so prefer a voter.
+        let client = open_connections
+            .iter()
+            .find(|connection| !connection.status.is_learner)
+            .map_or(&self.client, |connection| &connection.client);
+        let member_list =
             within(self.timeout, client.cluster().member_list(api::MemberListRequest::default()))
                 .await?;
-        let found = join_all(listed.members.iter().map(|member| self.find(member, &given))).await;
-        let mut members: Vec<_> = listed.members.into_iter().zip(found).collect();
-        members.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+
+        let connections = join_all(
+            member_list
+                .members
+                .iter()
+                .map(|member| self.connect_to_member(member, &open_connections)),
+        )
+        .await;
+        let mut members: Vec<_> = member_list.members.into_iter().zip(connections).collect();
+        members.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
         Ok(members)
     }
 
-    async fn find(&self, member: &api::Member, given: &[Reached]) -> Result<Reached, Status> {
-        let is_it =
-            |reached: &Reached| reached.status.header.is_some_and(|it| it.member_id == member.id);
-        let mut found = given
-            .iter()
-            .find(|it| is_it(it))
-            .cloned()
-            .ok_or_else(|| Status::unavailable("it has not started"));
-        for url in &member.client_ur_ls {
-            if found.is_err() {
-                let another = || Status::unavailable(format!("another member responds at {url}"));
-                found = self
-                    .reach(url)
-                    .await
-                    .and_then(|reached| Some(reached).filter(is_it).ok_or_else(another));
-            }
+    /// Finds `member` among `open_connections`, or else tries its advertised URLs in order.
+    async fn connect_to_member(
+        &self,
+        member: &api::Member,
+        open_connections: &[MemberConnection],
+    ) -> Result<MemberConnection, Status> {
+        let reaches_member = |connection: &MemberConnection| {
+            connection.status.header.is_some_and(|header| header.member_id == member.id)
+        };
+        if let Some(connection) =
+            open_connections.iter().find(|connection| reaches_member(connection))
+        {
+            return Ok(connection.clone());
         }
-        found
+
+        // A member has no client URLs until its first startup.
+        let mut last_error = Status::unavailable("it has not started");
+        for url in &member.client_ur_ls {
+            last_error = match self.connect(url).await {
+                Ok(connection) if reaches_member(&connection) => return Ok(connection),
+                Ok(_) => Status::unavailable(format!("another member responds at {url}")),
+                Err(error) => error,
+            };
+        }
+        Err(last_error)
     }
 
+    // RENAME state=fetch_state
     pub(super) async fn state(&self, span: Span) -> Result<State, Status> {
-        let found = self.members().await?;
-        // A member that refuses the caller is not down.
-        let mut failures = found.iter().filter_map(|(_, reached)| reached.as_ref().err());
-        let is_refusal = |it: &&Status| {
+        let connections = self.connect_to_members().await?;
+
+        // Return authentication failures as errors, instead of showing the member as down.
+        let mut failures =
+            connections.iter().filter_map(|(_, connection)| connection.as_ref().err());
+        let is_access_denied = |status: &&Status| {
             matches!(
-                it.code(),
+                status.code(),
                 Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument
             )
         };
-        if let Some(refusal) = failures.find(is_refusal) {
-            return Err(refusal.clone());
+        if let Some(status) = failures.find(is_access_denied) {
+            return Err(status.clone());
         }
-        let members = join_all(found.into_iter().map(|(listed, reached)| async move {
-            let name =
-                if listed.name.is_empty() { format!("{:x}", listed.id) } else { listed.name };
-            let url = listed.client_ur_ls.into_iter().next().unwrap_or_default();
+
+        let members = join_all(connections.into_iter().map(|(entry, connection)| async move {
+            let name = if entry.name.is_empty() { format!("{:x}", entry.id) } else { entry.name };
+            let url = entry.client_ur_ls.into_iter().next().unwrap_or_default();
             let member = Member {
-                id: listed.id,
+                id: entry.id,
                 name,
                 url,
-                is_learner: listed.is_learner,
+                is_learner: entry.is_learner,
                 ..Member::default()
             };
-            match reached {
-                Ok(reached) => self.ask(member, reached, span, true).await,
+            match connection {
+                Ok(connection) => self.fetch_activity(member, connection, span, true).await,
                 Err(status) => Member { lack: Some(status.message().to_owned()), ..member },
             }
-        }));
-        let members = members.await;
-        // The call for alarms would write to the log, and needs a quorum. Each status names them.
-        let errors: Vec<&String> =
-            members.iter().flat_map(|it| &it.status).flat_map(|it| &it.errors).collect();
-        let is_raised =
-            |kind: &api::AlarmType| errors.iter().any(|it| it.contains(kind.as_str_name()));
-        let raised =
-            [api::AlarmType::Nospace, api::AlarmType::Corrupt].into_iter().filter(is_raised);
-        let alarms = raised
+        }))
+        .await;
+
+        // The `Alarm` RPC writes to the Raft log and needs a quorum, so take the alarms from the
+        // status responses instead.
+        let errors: Vec<&String> = members
+            .iter()
+            .flat_map(|member| &member.status)
+            .flat_map(|status| &status.errors)
+            .collect();
+        let is_active =
+            |kind: &api::AlarmType| errors.iter().any(|error| error.contains(kind.as_str_name()));
+        let active_alarms =
+            [api::AlarmType::Nospace, api::AlarmType::Corrupt].into_iter().filter(is_active);
+        let alarms = active_alarms
             .map(|kind| api::AlarmMember { alarm: kind.into(), ..Default::default() })
             .collect();
         Ok(State { span, members, alarms, snapshot: None })
     }
 
+    /// Fetches the status and activity of whichever member `self.client` is connected to.
+    // RENAME any_member=fetch_any_member
     pub(super) async fn any_member(&self, span: Span) -> Member {
         let Ok(status) =
             within(STATUS_TIMEOUT, self.client.maintenance().status(api::StatusRequest {})).await
         else {
             return Member::default();
         };
+
         let endpoint = self.endpoints.first().cloned().unwrap_or_default();
-        self.ask(
+        self.fetch_activity(
             Member::default(),
-            Reached { endpoint, client: self.client.clone(), status },
+            MemberConnection { endpoint, client: self.client.clone(), status },
             span,
             false,
         )
         .await
     }
 
-    async fn ask(&self, member: Member, reached: Reached, span: Span, wants_rates: bool) -> Member {
-        let Reached { endpoint, client, status } = reached;
+    async fn fetch_activity(
+        &self,
+        member: Member,
+        connection: MemberConnection,
+        span: Span,
+        needs_rates: bool,
+    ) -> Member {
+        let MemberConnection { endpoint, client, status } = connection;
         let Span { until, seconds, periods, event_seconds } = span;
         let request = pb::ActivityRequest { until, seconds, periods, event_seconds };
         let response = within(self.timeout, client.insight().activity(request)).await;
+
         let member = Member {
             url: endpoint,
             status: Some(status),
@@ -193,92 +238,124 @@ impl Cluster {
         };
         match response {
             Ok(activity) => {
-                let lack =
+                let missing_data_reason =
                     (!activity.counts_requests).then(|| "it runs with --insight=false".to_owned());
                 Member {
                     metrics: Metrics::parse(&activity.metrics),
                     activity,
                     is_mainstay: true,
-                    lack,
+                    lack: missing_data_reason,
                     ..member
                 }
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                self.ask_etcd(member, span, wants_rates).await
+                self.fetch_upstream_activity(member, span, needs_rates).await
             }
             Err(status) => Member { lack: Some(status.message().to_owned()), ..member },
         }
     }
 
-    async fn ask_etcd(&self, member: Member, span: Span, wants_rates: bool) -> Member {
-        let is_first = !self.scrapes.lock().contains_key(&member.id);
-        let mut metrics = self.scrape(&member, wants_rates).await;
-        if is_first && wants_rates && !metrics.is_empty() {
+    /// Derives the activity of an upstream member from successive scrapes of its metrics.
+    async fn fetch_upstream_activity(
+        &self,
+        member: Member,
+        span: Span,
+        needs_rates: bool,
+    ) -> Member {
+        let is_first_scrape = !self.scrapes.lock().contains_key(&member.id);
+        let mut metrics = self.scrape(&member, needs_rates).await;
+        if is_first_scrape && needs_rates && !metrics.is_empty() {
             tokio::time::sleep(SCRAPE_INTERVAL).await;
             metrics = self.scrape(&member, true).await;
         }
-        let until = if span.until > 0 { span.until } else { now() };
-        let is_within =
-            |it: &&pb::Period| it.end > until - i64::from(span.seconds) * 1000 && it.start <= until;
+
+        let end_ms = if span.until > 0 { span.until } else { now() };
+        let overlaps_span = |period: &&pb::Period| {
+            period.end > end_ms - i64::from(span.seconds) * 1000 && period.start <= end_ms
+        };
         let periods = self
             .scrapes
             .lock()
             .get(&member.id)
-            .map(|it| it.periods.iter().filter(is_within).cloned().collect());
+            .map(|history| history.periods.iter().filter(overlaps_span).cloned().collect());
         let activity = pb::ActivityResponse {
-            until,
+            until: end_ms,
             periods: periods.unwrap_or_default(),
             ..Default::default()
         };
-        let lack = if metrics.is_empty() {
+
+        let missing_data_reason = if metrics.is_empty() {
             "it runs upstream etcd and does not serve /metrics here"
         } else {
             "it runs upstream etcd"
         };
-        Member { metrics, activity, is_upstream: true, lack: Some(lack.to_owned()), ..member }
+        Member {
+            metrics,
+            activity,
+            is_upstream: true,
+            lack: Some(missing_data_reason.to_owned()),
+            ..member
+        }
     }
 
-    async fn scrape(&self, member: &Member, keeps_period: bool) -> Metrics {
-        let text =
-            tokio::time::timeout(self.timeout, http_get(&member.url, &self.options, "/metrics"))
-                .await;
-        let Ok(Ok(text)) = text else { return Metrics::default() };
-        let (metrics, end, mut all) = (Metrics::parse(&text), now(), self.scrapes.lock());
-        if keeps_period {
-            let scrapes = all.entry(member.id).or_insert_with(|| Scrapes {
-                last: (end, metrics.clone()),
-                periods: VecDeque::new(),
-            });
-            if end - scrapes.last.0 >= SCRAPE_INTERVAL.as_millis() as i64 {
-                let (start, earlier) = std::mem::replace(&mut scrapes.last, (end, metrics.clone()));
-                scrapes.periods.push_back(pb::Period {
-                    start,
-                    end,
-                    ..metrics.period_since(&earlier)
-                });
-                scrapes.periods.drain(..scrapes.periods.len().saturating_sub(SCRAPED_PERIODS_MAX));
-            }
+    /// Fetches a member's metrics. The result is empty if the request fails.
+    async fn scrape(&self, member: &Member, should_record_period: bool) -> Metrics {
+        let request = http_get(&member.url, &self.options, "/metrics");
+        let Ok(Ok(body)) = tokio::time::timeout(self.timeout, request).await else {
+            return Metrics::default();
+        };
+
+        let metrics = Metrics::parse(&body);
+        if should_record_period {
+            self.record_period(member.id, &metrics);
         }
         metrics
     }
 
-    /// Only the member that a client has called knows it, so all are asked.
+    /// Records the period since the member's previous scrape, unless it would be too short.
+    fn record_period(&self, member_id: u64, metrics: &Metrics) {
+        let now_ms = now();
+        let mut scrapes = self.scrapes.lock();
+        let history = scrapes.entry(member_id).or_insert_with(|| ScrapeHistory {
+            last_scrape_ms: now_ms,
+            last_metrics: metrics.clone(),
+            periods: VecDeque::new(),
+        });
+        if now_ms - history.last_scrape_ms < SCRAPE_INTERVAL.as_millis() as i64 {
+            return;
+        }
+
+        history.periods.push_back(pb::Period {
+            start: history.last_scrape_ms,
+            end: now_ms,
+            ..metrics.period_since(&history.last_metrics)
+        });
+        history.periods.drain(..history.periods.len().saturating_sub(SCRAPED_PERIODS_MAX));
+        history.last_scrape_ms = now_ms;
+        history.last_metrics = metrics.clone();
+    }
+
+    /// Fetches the time and client of each revision. Only the member that received a write knows
+    /// its client, so all members are queried.
+    // RENAME writers=fetch_writers
     pub(super) async fn writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
-        let reached =
-            self.members().await.unwrap_or_default().into_iter().filter_map(|it| it.1.ok());
+        let members = self.connect_to_members().await.unwrap_or_default();
+        let connections = members.into_iter().filter_map(|(_, connection)| connection.ok());
         let request = &pb::WritersRequest { revisions };
-        let responses = join_all(reached.map(|it| async move {
-            within(self.timeout, it.client.insight().writers(request.clone())).await
+        let responses = join_all(connections.map(|connection| async move {
+            within(self.timeout, connection.client.insight().writers(request.clone())).await
         }))
         .await;
+
         let mut writers: Vec<_> = responses
             .into_iter()
             .flatten()
-            .flat_map(|it| it.writers)
-            .filter(|it| it.time > 0)
+            .flat_map(|response| response.writers)
+            .filter(|writer| writer.time > 0)
             .collect();
-        writers.sort_by_key(|it| (it.revision, it.client.is_empty(), it.time));
-        writers.dedup_by_key(|it| it.revision);
+        // Keep one record per revision, preferring one that names the client.
+        writers.sort_by_key(|writer| (writer.revision, writer.client.is_empty(), writer.time));
+        writers.dedup_by_key(|writer| writer.revision);
         writers
     }
 }
