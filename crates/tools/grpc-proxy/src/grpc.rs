@@ -1,4 +1,4 @@
-//! gRPC framing over HTTP/2, as far as a proxy needs it: most bodies are passed on unchanged.
+//! The parts of gRPC framing that the proxy needs. Most bodies are forwarded unchanged.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -15,62 +15,71 @@ use mainstay_limits::memory::{Account, Client};
 use mainstay_proto::Message;
 
 use crate::metrics::CallMetrics;
-use crate::outbox::{Outbox, Reader};
+use crate::outbox::{Outbox, OutboxReader};
 
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const GRPC_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Trailers of a call that failed. If the cluster sent them, the client gets them unchanged.
+/// The trailers of a failed call. Trailers from the cluster are forwarded to the client unchanged.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal(pub(crate) HeaderMap);
+pub(crate) struct ErrorTrailers(pub(crate) HeaderMap);
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal(trailers(&Err(status)))
+impl From<Status> for ErrorTrailers {
+    fn from(status: Status) -> ErrorTrailers {
+        ErrorTrailers(trailers(&Err(status)))
     }
 }
 
-impl Refusal {
-    /// Returns code and text, if they are valid.
+impl ErrorTrailers {
+    /// Parses the status. A missing or invalid code becomes `Unknown`.
     pub(crate) fn status(&self) -> Status {
-        let text = |name| self.0.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        let number = text("grpc-status").and_then(|digits| digits.parse::<usize>().ok());
-        let code = number.and_then(|number| Code::ALL.get(number).copied());
-        Status::new(code.unwrap_or(Code::Unknown), text("grpc-message").unwrap_or("").to_owned())
+        let header_text =
+            |name| self.0.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let code_number =
+            header_text("grpc-status").and_then(|digits| digits.parse::<usize>().ok());
+        let code = code_number.and_then(|code_number| Code::ALL.get(code_number).copied());
+        Status::new(
+            code.unwrap_or(Code::Unknown),
+            header_text("grpc-message").unwrap_or("").to_owned(),
+        )
     }
 }
 
-/// Returns an uncompressed message with its prefix.
-pub(crate) fn framed(parts: &[&[u8]]) -> Bytes {
+/// Concatenates `parts` into one uncompressed message with a gRPC length prefix.
+pub(crate) fn frame_message(parts: &[&[u8]]) -> Bytes {
     let len: usize = parts.iter().map(|part| part.len()).sum();
-    let mut out = prefix(len, len);
-    parts.iter().for_each(|part| out.extend_from_slice(part));
-    out.freeze()
+    let mut buffer = buffer_with_prefix(len, len);
+    for part in parts {
+        buffer.extend_from_slice(part);
+    }
+    buffer.freeze()
 }
 
-/// Returns the prefix and the beginning of a message, whose other `rest` bytes follow separately.
-pub(crate) fn framed_before(beginning: &[u8], rest: usize) -> Bytes {
-    let mut out = prefix(beginning.len() + rest, beginning.len());
-    out.extend_from_slice(beginning);
-    out.freeze()
+/// Frames the first part of a message. The caller sends the other `remaining_len` bytes next.
+pub(crate) fn frame_message_head(head: &[u8], remaining_len: usize) -> Bytes {
+    let mut buffer = buffer_with_prefix(head.len() + remaining_len, head.len());
+    buffer.extend_from_slice(head);
+    buffer.freeze()
 }
 
-/// Returns the prefix in a buffer with `capacity` bytes for the message.
-fn prefix(len: usize, capacity: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(PREFIX_BYTES + capacity);
-    out.extend_from_slice(&mainstay_grpc::prefix(len));
-    out
+/// Returns a buffer that holds the gRPC prefix and has `capacity` bytes of free space.
+fn buffer_with_prefix(message_len: usize, capacity: usize) -> BytesMut {
+    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + capacity);
+    buffer.extend_from_slice(&mainstay_grpc::prefix(message_len));
+    buffer
 }
 
 /// Body of a response to a client or of a request to the cluster.
+// RENAME Body=ProxyBody
 pub(crate) enum Body {
-    /// One complete message, and the trailers.
+    /// Data and trailers that are already complete. Each is taken when it is sent.
+    // RENAME Whole=Buffered
     Whole(Option<Bytes>, Option<HeaderMap>),
-    /// Endless stream of the proxy's own requests to the cluster.
-    Requests(Reader),
-    /// Response of the cluster, which is passed on to a client.
+    /// A stream of requests from the proxy to the cluster.
+    Requests(OutboxReader),
+    /// A response from the cluster that is forwarded to a client.
     Response(Incoming, CallMetrics),
-    /// Messages from an outbox.
-    Outbox(Reader, CallMetrics),
+    /// A stream of responses that the proxy queues for a client.
+    Outbox(OutboxReader, CallMetrics),
 }
 
 impl http_body::Body for Body {
@@ -87,7 +96,7 @@ impl http_body::Body for Body {
                 Poll::Ready(data.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
             }
             Body::Requests(reader) => {
-                reader.poll_next(cx).map(|next| Some(Ok(Frame::data(next?.ok()?))))
+                reader.poll_next(cx).map(|item| Some(Ok(Frame::data(item?.ok()?))))
             }
             Body::Response(body, call_metrics) => {
                 Pin::new(body).poll_frame(cx).map(|frame| match frame? {
@@ -97,7 +106,7 @@ impl http_body::Body for Body {
                         }
                         Some(Ok(frame))
                     }
-                    Err(_) if call_metrics.has_ended() => None,
+                    Err(_) if call_metrics.is_finished() => None,
                     // Report a broken stream as a status, from which clients know whether to retry.
                     Err(error) => {
                         let trailers = trailers(&Err(lost(&error)));
@@ -106,7 +115,7 @@ impl http_body::Body for Body {
                     }
                 })
             }
-            Body::Outbox(reader, call_metrics) => reader.poll_next(cx).map(|next| match next {
+            Body::Outbox(reader, call_metrics) => reader.poll_next(cx).map(|item| match item {
                 Some(Ok(message)) => Some(Ok(Frame::data(message))),
                 Some(Err(trailers)) => {
                     call_metrics.end(&trailers);
@@ -126,70 +135,83 @@ impl http_body::Body for Body {
 }
 
 /// Returns the status for a connection that broke during a call.
+// RENAME lost=connection_lost_status
 pub(crate) fn lost(error: &dyn std::error::Error) -> Status {
-    let why = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    Status::new(Code::Unavailable, format!("the connection to the member was lost: {why}"))
+    let reason = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+    Status::new(Code::Unavailable, format!("the connection to the member was lost: {reason}"))
 }
 
-/// Returns a response with one message.
+/// Builds a successful response that carries one message.
+// RENAME respond=unary_response
 pub(crate) fn respond(
     message: &[u8],
     mut call_metrics: CallMetrics,
     client: &Client,
 ) -> Response<Body> {
-    // The message has waited for its memory, which it returns when it is dropped.
-    let unread = client.count(Account::Responses, message.len());
-    unread.set_awaited(message.len() > mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX);
+    // The message is already in memory, so charge it to the client without waiting. The
+    // reservation is released when the bytes are dropped.
+    let reservation = client.count(Account::Responses, message.len());
+    reservation.set_awaited(message.len() > mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX);
+
     let trailers = trailers(&Ok(()));
     call_metrics.end(&trailers);
-    with_type(Body::Whole(Some(unread.attach(framed(&[message]))), Some(trailers)))
+    grpc_response(Body::Whole(Some(reservation.attach(frame_message(&[message]))), Some(trailers)))
 }
 
-/// Returns the response of a failed call: HTTP headers that contain the trailers, without a body.
-pub(crate) fn refuse(refusal: &Refusal, call_metrics: Option<CallMetrics>) -> Response<Body> {
+/// Builds a trailers-only response, in which the HTTP headers carry the error status.
+// RENAME refuse=error_response
+pub(crate) fn refuse(
+    trailers: &ErrorTrailers,
+    call_metrics: Option<CallMetrics>,
+) -> Response<Body> {
     if let Some(mut call_metrics) = call_metrics {
-        call_metrics.end(&refusal.0);
+        call_metrics.end(&trailers.0);
     }
-    let mut response = with_type(Body::Whole(None, None));
-    for (name, value) in &refusal.0 {
+
+    let mut response = grpc_response(Body::Whole(None, None));
+    for (name, value) in &trailers.0 {
         response.headers_mut().append(name, value.clone());
     }
     response
 }
 
-/// Returns a response with the messages of `outbox`.
+/// Builds a response that streams the messages in `outbox`.
+// RENAME stream=streaming_response
 pub(crate) fn stream(outbox: &Rc<Outbox>, call_metrics: CallMetrics) -> Response<Body> {
-    with_type(Body::Outbox(Reader::new(outbox), call_metrics))
+    grpc_response(Body::Outbox(OutboxReader::new(outbox), call_metrics))
 }
 
-fn with_type(body: Body) -> Response<Body> {
+fn grpc_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
-/// Reader for the messages of a body, in order.
+/// Reads the gRPC messages of an HTTP body one at a time.
 pub(crate) type Messages = mainstay_connections::Messages<Incoming>;
 
-/// Returns a reader for messages with an encoding and a largest length.
+/// Returns a reader for the messages in `body`, which rejects any larger than `bytes_max`.
+// RENAME messages=message_reader
 pub(crate) fn messages(
     body: Incoming,
-    form: (Encoding, usize),
+    encoding: Encoding,
+    bytes_max: usize,
     reservation: MessageReservation,
 ) -> Messages {
-    Messages::new(body, form, reservation, |error| lost(error))
+    Messages::new(body, (encoding, bytes_max), reservation, |error| lost(error))
 }
 
-/// Returns the headers of the proxy's own calls.
-pub(crate) fn own_headers() -> HeaderMap {
-    let grpc = (CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    [grpc, (TE, HeaderValue::from_static("trailers"))].into_iter().collect()
+/// Returns the headers for calls that the proxy makes on its own behalf.
+pub(crate) fn default_grpc_headers() -> HeaderMap {
+    let content_type = (CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    [content_type, (TE, HeaderValue::from_static("trailers"))].into_iter().collect()
 }
 
-/// Decodes a message.
-pub(crate) fn read<M: Message + Default>(message: Bytes) -> Result<M, Refusal> {
+/// Decodes a protobuf message. Fails with the same error as grpc-go.
+// RENAME read=decode_message
+pub(crate) fn read<M: Message + Default>(message: Bytes) -> Result<M, ErrorTrailers> {
     M::decode(message).map_err(|error| {
-        let text = format!("grpc: failed to unmarshal the received message: {error}");
-        Status::internal(text).into()
+        let reason = format!("grpc: failed to unmarshal the received message: {error}");
+        Status::internal(reason).into()
     })
 }

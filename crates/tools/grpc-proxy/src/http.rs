@@ -1,4 +1,4 @@
-//! HTTP endpoints beside gRPC: health and metrics of the cluster and of the proxy.
+//! The plain HTTP endpoints: health and metrics, of both the cluster and the proxy.
 
 use std::time::Duration;
 
@@ -12,22 +12,22 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::watch_request::RequestUnion;
 
 use crate::Proxy;
-use crate::grpc::{Body, own_headers};
+use crate::grpc::{Body, default_grpc_headers};
 
 /// Timeouts of the health checks, for a read and for a new watch (etcd, `grpcproxy/health.go`).
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a member's metrics.
+/// Timeout for fetching a member's metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Key that health checks read, whether it exists or not.
-const KEY: &str = "a";
+/// The key that health checks read and watch. It does not have to exist.
+const HEALTH_CHECK_KEY: &str = "a";
 
-const TEXT: &str = "text/plain; charset=utf-8";
-const METRICS: &str = "text/plain; version=0.0.4";
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
-/// Reason why a check of the health fails, in etcd's words.
+/// Why a health check failed. The messages match etcd's.
 #[derive(Debug, thiserror::Error)]
-enum Unhealthy {
+enum HealthCheckError {
     #[error("GET ERROR:context deadline exceeded")]
     ReadTimeout,
     #[error("GET ERROR:{}", .0.message)]
@@ -44,91 +44,105 @@ enum Unhealthy {
 
 impl Proxy {
     /// Handles a request that is not a gRPC call.
+    // RENAME endpoint=handle_http_request
     pub(crate) async fn endpoint<T>(&self, request: &Request<T>) -> Response<Body> {
         let is_get = request.method() == Method::GET;
         match request.uri().path() {
             "/health" | "/proxy/health" if !is_get => {
-                let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-                refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-                refused
+                let mut response =
+                    text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+                response
             }
-            "/health" => health(self.cluster_health().await),
-            "/proxy/health" => health(self.own_health().await),
-            "/metrics" => match self.cluster_metrics().await {
-                Some(metrics) => with_type(METRICS, metrics),
-                None => text(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n"),
+            "/health" => health_response(self.check_cluster_health().await),
+            "/proxy/health" => health_response(self.check_proxy_health().await),
+            "/metrics" => match self.fetch_member_metrics().await {
+                Some(metrics) => ok_response(METRICS_CONTENT_TYPE, metrics),
+                None => text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n"),
             },
-            "/proxy/metrics" => with_type(METRICS, self.metrics.text(&self.budget)),
-            _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            "/proxy/metrics" => ok_response(METRICS_CONTENT_TYPE, self.metrics.text(&self.budget)),
+            _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
-    /// Reads a key from the cluster, and returns the error if that fails.
-    async fn cluster_health(&self) -> Result<(), Unhealthy> {
-        let request = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-        let headers = own_headers();
+    /// Checks that a key can be read from the cluster.
+    async fn check_cluster_health(&self) -> Result<(), HealthCheckError> {
+        let request = pb::RangeRequest { key: HEALTH_CHECK_KEY.into(), ..Default::default() };
+        let headers = default_grpc_headers();
         let request = request.encode_to_vec().into();
-        let reading = self.kv.call(Rpc::Range, &headers, request);
-        let refused = match tokio::time::timeout(READ_TIMEOUT, reading).await {
+        let range_call = self.kv.call(Rpc::Range, &headers, request);
+        let status = match tokio::time::timeout(READ_TIMEOUT, range_call).await {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(refusal)) => refusal.status(),
-            Err(_) => return Err(Unhealthy::ReadTimeout),
+            Ok(Err(trailers)) => trailers.status(),
+            Err(_) => return Err(HealthCheckError::ReadTimeout),
         };
-        // A refusal for lack of permission also proves that the cluster works. (etcd accepts only
-        // the first text.)
-        let answers = [errors::PERMISSION_DENIED.text, errors::USER_EMPTY.text];
-        let is_answer = answers.contains(&&*refused.message);
-        if is_answer { Ok(()) } else { Err(Unhealthy::Read(refused)) }
+
+        // An authorization error also proves that the cluster works. (etcd accepts only
+        // `PERMISSION_DENIED`.)
+        let auth_errors = [errors::PERMISSION_DENIED.text, errors::USER_EMPTY.text];
+        let is_auth_error = auth_errors.contains(&&*status.message);
+        if is_auth_error { Ok(()) } else { Err(HealthCheckError::Read(status)) }
     }
 
-    /// Watches a key through the proxy's advertised address, and returns the error if that fails.
-    async fn own_health(&self) -> Result<(), Unhealthy> {
+    /// Checks that a watch can be created through the proxy's advertised address.
+    async fn check_proxy_health(&self) -> Result<(), HealthCheckError> {
         let address = &self.registry.address;
         if address.is_empty() {
-            return Err(Unhealthy::NoAddress);
+            return Err(HealthCheckError::NoAddress);
         }
-        self.cluster_health().await?;
-        let watching = async {
+        self.check_cluster_health().await?;
+
+        let create_watch = async {
             let client = Client::connect(address, &self.own).await?;
-            let create = pb::WatchCreateRequest { key: KEY.into(), ..Default::default() };
-            let request_union = Some(RequestUnion::CreateRequest(create));
-            let asks = tokio_stream::once(pb::WatchRequest { request_union });
-            let stream =
-                client.watch().watch(asks).await.map_err(|e| Unhealthy::Watch(e.into()))?;
-            stream.into_inner().message().await.map(drop).map_err(|e| Unhealthy::Watch(e.into()))
+            let create_request =
+                pb::WatchCreateRequest { key: HEALTH_CHECK_KEY.into(), ..Default::default() };
+            let request_union = Some(RequestUnion::CreateRequest(create_request));
+            let requests = tokio_stream::once(pb::WatchRequest { request_union });
+            let stream = client
+                .watch()
+                .watch(requests)
+                .await
+                .map_err(|error| HealthCheckError::Watch(error.into()))?;
+            stream
+                .into_inner()
+                .message()
+                .await
+                .map(drop)
+                .map_err(|error| HealthCheckError::Watch(error.into()))
         };
-        let late = |_| Err(Unhealthy::WatchTimeout);
-        tokio::time::timeout(WATCH_TIMEOUT, watching).await.unwrap_or_else(late)
+        tokio::time::timeout(WATCH_TIMEOUT, create_watch)
+            .await
+            .unwrap_or(Err(HealthCheckError::WatchTimeout))
     }
 
-    /// Returns the metrics of the next member in turn.
-    async fn cluster_metrics(&self) -> Option<String> {
+    /// Fetches the metrics of the member that is next in round-robin order.
+    async fn fetch_member_metrics(&self) -> Option<String> {
         let endpoints = self.upstream.endpoints();
         let endpoint = endpoints.get(self.upstream.next_number() % endpoints.len().max(1))?;
-        let asking = http_get(endpoint, self.upstream.options(), "/metrics");
-        tokio::time::timeout(METRICS_TIMEOUT, asking).await.ok()?.ok()
+        let request = http_get(endpoint, self.upstream.options(), "/metrics");
+        tokio::time::timeout(METRICS_TIMEOUT, request).await.ok()?.ok()
     }
 }
 
-fn health(state: Result<(), Unhealthy>) -> Response<Body> {
-    let (status, health) = match &state {
+fn health_response(result: Result<(), HealthCheckError>) -> Response<Body> {
+    let (status, health) = match &result {
         Ok(()) => (StatusCode::OK, "true"),
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "false"),
     };
     let reason =
-        serde_json::Value::from(state.err().map(|why| why.to_string()).unwrap_or_default());
-    let end = if status == StatusCode::OK { "" } else { "\n" };
-    text(status, format!(r#"{{"health":"{health}","reason":{reason}}}{end}"#))
+        serde_json::Value::from(result.err().map(|error| error.to_string()).unwrap_or_default());
+    let line_ending = if status == StatusCode::OK { "" } else { "\n" };
+    text_response(status, format!(r#"{{"health":"{health}","reason":{reason}}}{line_ending}"#))
 }
 
-fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = with_type(TEXT, text);
+fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = ok_response(TEXT_CONTENT_TYPE, body);
     *response.status_mut() = status;
     response
 }
 
-fn with_type(kind: &'static str, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::Whole(Some(text.into()), None));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::Whole(Some(body.into()), None));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

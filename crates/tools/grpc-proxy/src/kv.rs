@@ -1,4 +1,4 @@
-//! Reads and writes: caches replies, applies the namespace, and keeps reads in order if configured.
+//! The `KV` service: caches responses, applies the namespace, and optionally orders reads.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,166 +14,211 @@ use mainstay_types::{KeyRange, RangeEnd};
 use pb::request_op::Request;
 
 use crate::cache::{Cache, CacheKey};
-use crate::grpc::{Refusal, read};
-use crate::metrics::Metrics;
+use crate::grpc::{ErrorTrailers, read};
+use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
 use crate::upstream::Upstream;
 
-/// Error of a read when no member has reached the last seen revision (Go's `clientv3/ordering`).
+/// Error message for when no member has reached the last seen revision (`clientv3/ordering`).
 const NO_GREATER_REVISION: &str = "etcdclient: no cluster members have a revision higher than the \
                                    previously received revision";
 
-/// Calls of the service `KV`.
+/// Handles the calls of the `KV` service.
+// RENAME Kv=KvProxy
 pub(crate) struct Kv {
     upstream: Rc<Upstream>,
     namespace: Namespace,
-    counts: Rc<Metrics>,
+    metrics: Rc<ProxyMetrics>,
     cache: RefCell<Cache>,
     /// `--experimental-serializable-ordering`.
-    in_order: bool,
-    /// Newest revision in any reply.
-    newest: Cell<i64>,
-    /// Newest revision that a write through this proxy has created.
-    written: Cell<i64>,
+    enforces_read_order: bool,
+    /// The highest revision in any response so far.
+    max_seen_revision: Cell<i64>,
+    /// The highest revision returned for a write through this proxy.
+    max_write_revision: Cell<i64>,
 }
 
 impl Kv {
     pub(crate) fn new(
         upstream: Rc<Upstream>,
         namespace: Namespace,
-        counts: Rc<Metrics>,
-        in_order: bool,
+        metrics: Rc<ProxyMetrics>,
+        enforces_read_order: bool,
     ) -> Kv {
-        let (cache, newest, written) = Default::default();
-        Kv { upstream, namespace, counts, cache, in_order, newest, written }
+        Kv {
+            upstream,
+            namespace,
+            metrics,
+            cache: RefCell::default(),
+            enforces_read_order,
+            max_seen_revision: Cell::new(0),
+            max_write_revision: Cell::new(0),
+        }
     }
 
-    /// Returns the namespace of the keys.
     pub(crate) fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
-    /// Sends one of the service's calls.
+    /// Handles an encoded `KV` request, and returns the encoded response.
     ///
     /// # Errors
-    /// The proxy or the cluster refuses the call.
+    /// Fails if the proxy or the cluster rejects the request, or no member is reachable.
     pub(crate) async fn call(
         &self,
         rpc: Rpc,
         headers: &HeaderMap,
         message: Bytes,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes, ErrorTrailers> {
         match rpc {
             Rpc::Range => self.range(headers, message).await,
             Rpc::Put => {
                 let mut request: pb::PutRequest = read(message.clone())?;
-                not_empty(&request.key)?;
+                reject_empty_key(&request.key)?;
                 request.key = self.namespace.key(&request.key);
-                let written = vec![KeyRange::single(request.key.clone())];
-                let answer = self
-                    .write(rpc, headers, self.with_namespace(message, &request), written)
+
+                let written_ranges = vec![KeyRange::single(request.key.clone())];
+                let response = self
+                    .write(
+                        rpc,
+                        headers,
+                        self.encode_for_upstream(message, &request),
+                        written_ranges,
+                    )
                     .await?;
-                self.without_namespace(answer, |put: &mut pb::PutResponse, namespace| {
+                self.strip_namespace(response, |put: &mut pb::PutResponse, namespace| {
                     namespace.strip(&mut put.prev_kv);
                 })
             }
             Rpc::DeleteRange => {
                 let mut request: pb::DeleteRangeRequest = read(message.clone())?;
-                not_empty(&request.key)?;
+                reject_empty_key(&request.key)?;
                 self.namespace.range(&mut request.key, &mut request.range_end);
-                let written =
+
+                let written_ranges =
                     vec![KeyRange::from_wire(request.key.clone(), request.range_end.clone())];
-                let answer = self
-                    .write(rpc, headers, self.with_namespace(message, &request), written)
+                let response = self
+                    .write(
+                        rpc,
+                        headers,
+                        self.encode_for_upstream(message, &request),
+                        written_ranges,
+                    )
                     .await?;
-                self.without_namespace(
-                    answer,
-                    |deleted: &mut pb::DeleteRangeResponse, namespace| {
-                        namespace.strip(&mut deleted.prev_kvs);
+                self.strip_namespace(
+                    response,
+                    |delete_response: &mut pb::DeleteRangeResponse, namespace| {
+                        namespace.strip(&mut delete_response.prev_kvs);
                     },
                 )
             }
             Rpc::Txn => {
                 let mut request: pb::TxnRequest = read(message.clone())?;
                 self.namespace.txn(&mut request);
-                let mut written = Vec::new();
-                written_ranges(&request, &mut written);
-                let answer = self
-                    .write(rpc, headers, self.with_namespace(message, &request), written)
+
+                let mut written_ranges = Vec::new();
+                collect_written_ranges(&request, &mut written_ranges);
+                let response = self
+                    .write(
+                        rpc,
+                        headers,
+                        self.encode_for_upstream(message, &request),
+                        written_ranges,
+                    )
                     .await?;
-                self.without_namespace(answer, |txn: &mut pb::TxnResponse, namespace| {
+                self.strip_namespace(response, |txn: &mut pb::TxnResponse, namespace| {
                     namespace.strip_txn(txn)
                 })
             }
+            // Only `Compact` remains.
             _ => {
                 let request: pb::CompactionRequest = read(message.clone())?;
                 let path = rpc.method().path;
-                let answer = self.upstream.unary(path, headers, &message, false).await?;
+                let response = self.upstream.unary(path, headers, &message, false).await?;
                 self.cache.borrow_mut().compacted(request.revision);
-                self.count_keys();
-                Ok(answer)
+                self.update_cache_size_metric();
+                Ok(response)
             }
         }
     }
 
-    async fn range(&self, headers: &HeaderMap, message: Bytes) -> Result<Bytes, Refusal> {
+    async fn range(&self, headers: &HeaderMap, message: Bytes) -> Result<Bytes, ErrorTrailers> {
         let mut request: pb::RangeRequest = read(message.clone())?;
-        not_empty(&request.key)?;
-        // A newer client may send fields that this proxy does not know. Such a reply must not be
-        // shared.
-        let is_known = request.encoded_len() == message.len();
+        reject_empty_key(&request.key)?;
+
+        // A newer client may send fields that this proxy does not know. They would be missing
+        // from the cache key, so such a request bypasses the cache.
+        let has_unknown_fields = request.encoded_len() != message.len();
         self.namespace.range(&mut request.key, &mut request.range_end);
-        let asked = self.with_namespace(message, &request);
-        let is_pinned = request.revision != 0;
-        let least = if self.in_order && !is_pinned { self.newest.get() } else { 0 };
-        if !is_known {
-            return self.read_from(least, headers, &asked).await;
+        let upstream_request = self.encode_for_upstream(message, &request);
+
+        let has_fixed_revision = request.revision != 0;
+        let min_revision = if self.enforces_read_order && !has_fixed_revision {
+            self.max_seen_revision.get()
+        } else {
+            0
+        };
+        if has_unknown_fields {
+            return self.read_with_min_revision(min_revision, headers, &upstream_request).await;
         }
-        let serializable = std::mem::replace(&mut request.serializable, true);
+
+        // Normalize the flag, so that a linearizable read also fills the cache.
+        let is_serializable = std::mem::replace(&mut request.serializable, true);
         let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION));
-        let question = CacheKey {
+        let cache_key = CacheKey {
             request: request.encode_to_vec().into(),
             token: token.map(|token| Bytes::copy_from_slice(token.as_bytes())),
         };
-        if serializable {
-            let known = self.cache.borrow_mut().get(&question, Instant::now());
-            if let Some(answer) = known.filter(|answer| least == 0 || revision(answer) >= least) {
-                self.counts.cache_hits.inc();
-                return Ok(answer);
+        if is_serializable {
+            let cached_response = self.cache.borrow_mut().get(&cache_key, Instant::now());
+            if let Some(response) = cached_response
+                .filter(|response| min_revision == 0 || header_revision(response) >= min_revision)
+            {
+                self.metrics.cache_hits.inc();
+                return Ok(response);
             }
-            self.counts.cache_misses.inc();
+            self.metrics.cache_misses.inc();
         }
-        let copied = |key: Bytes| Bytes::copy_from_slice(&key);
-        let range = KeyRange::from_wire(copied(request.key), copied(request.range_end));
-        let number = self.cache.borrow_mut().begin_read(range);
-        let asking = PendingReadGuard { cache: &self.cache, number };
-        let answer = self.read_from(least, headers, &asked).await?;
-        // Do not cache the reply of a member that lacks writes through this proxy.
-        let is_new = is_pinned || revision(&answer) >= self.written.get();
-        let kept = Some(&answer).filter(|_| is_new);
+
+        let copy_key = |key: Bytes| Bytes::copy_from_slice(&key);
+        let range = KeyRange::from_wire(copy_key(request.key), copy_key(request.range_end));
+        let read_id = self.cache.borrow_mut().begin_read(range);
+        let read_guard = PendingReadGuard { cache: &self.cache, read_id };
+        let response =
+            self.read_with_min_revision(min_revision, headers, &upstream_request).await?;
+
+        // Do not cache a response from a member that has not applied this proxy's latest write.
+        let is_up_to_date =
+            has_fixed_revision || header_revision(&response) >= self.max_write_revision.get();
+        let cacheable_response = is_up_to_date.then_some(&response);
         let now = Instant::now();
-        let pinned = request.revision;
-        self.cache.borrow_mut().end_read(number, question, pinned, kept, now);
-        drop(asking);
-        self.count_keys();
-        Ok(answer)
+        self.cache.borrow_mut().end_read(
+            read_id,
+            cache_key,
+            request.revision,
+            cacheable_response,
+            now,
+        );
+        drop(read_guard);
+        self.update_cache_size_metric();
+        Ok(response)
     }
 
-    /// Reads from one member after another until a reply has at least this revision.
-    async fn read_from(
+    /// Tries the members in turn until one responds with at least `min_revision`.
+    async fn read_with_min_revision(
         &self,
-        least: i64,
+        min_revision: i64,
         headers: &HeaderMap,
-        asked: &Bytes,
-    ) -> Result<Bytes, Refusal> {
+        upstream_request: &Bytes,
+    ) -> Result<Bytes, ErrorTrailers> {
         let path = Rpc::Range.method().path;
         for _ in 0..self.upstream.endpoints().len().max(1) * 2 {
-            let answer = self.upstream.unary(path, headers, asked, true).await?;
-            let revision = revision(&answer);
-            if revision >= least {
-                self.newest.set(self.newest.get().max(revision));
-                return self.without_namespace(
-                    answer,
+            let response = self.upstream.unary(path, headers, upstream_request, true).await?;
+            let revision = header_revision(&response);
+            if revision >= min_revision {
+                self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
+                return self.strip_namespace(
+                    response,
                     |range: &mut pb::RangeResponse, namespace| {
                         namespace.strip(&mut range.kvs);
                     },
@@ -183,114 +228,119 @@ impl Kv {
         Err(Status::new(Code::Unknown, NO_GREATER_REVISION).into())
     }
 
-    /// Sends a call that may write these keys.
+    /// Forwards a request that may write to `ranges`, and invalidates them in the cache.
     async fn write(
         &self,
         rpc: Rpc,
         headers: &HeaderMap,
         message: Bytes,
-        keys: Vec<KeyRange>,
-    ) -> Result<Bytes, Refusal> {
-        let keys = match keys.len() {
-            0..=TXN_OPS_DEFAULT => keys,
-            // Each key costs a search of the cache. Most clusters refuse transactions of this size
-            // anyway.
+        ranges: Vec<KeyRange>,
+    ) -> Result<Bytes, ErrorTrailers> {
+        let ranges = match ranges.len() {
+            0..=TXN_OPS_DEFAULT => ranges,
+            // Each range costs one cache search, so invalidate everything instead. Most clusters
+            // reject transactions of this size anyway.
             _ => vec![KeyRange { start: Bytes::new(), end: RangeEnd::Unbounded }],
         };
-        // Invalidate the cache before and after the write, because a read meanwhile may return
-        // either state. `WriteGuard` does so again when it is dropped, also if the client cancels
-        // the call.
-        let written = WriteGuard { kv: self, keys };
-        written.publish_cache_size();
-        let answer = self.upstream.unary(rpc.method().path, headers, &message, false).await?;
-        let revision = revision(&answer);
-        self.newest.set(self.newest.get().max(revision));
-        if !written.keys.is_empty() {
-            self.written.set(self.written.get().max(revision));
+
+        // Invalidate the cache both before and after the write, because a concurrent read may
+        // return either state. The guard does the second invalidation when it is dropped, even
+        // if the client cancels the call.
+        let write_guard = WriteGuard { kv: self, ranges };
+        write_guard.invalidate_cache();
+
+        let response = self.upstream.unary(rpc.method().path, headers, &message, false).await?;
+        let revision = header_revision(&response);
+        self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
+        if !write_guard.ranges.is_empty() {
+            self.max_write_revision.set(self.max_write_revision.get().max(revision));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the request for the cluster: the original bytes, unless a namespace changes the
     /// keys.
-    fn with_namespace(&self, message: Bytes, request: &impl Message) -> Bytes {
+    fn encode_for_upstream(&self, message: Bytes, request: &impl Message) -> Bytes {
         if self.namespace.is_empty() { message } else { request.encode_to_vec().into() }
     }
 
-    /// Removes the namespace from a reply.
-    fn without_namespace<M: Message + Default>(
+    /// Removes the namespace prefix from the keys of an encoded response, using `strip`.
+    fn strip_namespace<M: Message + Default>(
         &self,
-        answer: Bytes,
+        response: Bytes,
         strip: impl FnOnce(&mut M, &Namespace),
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes, ErrorTrailers> {
         if self.namespace.is_empty() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let mut message: M = read(answer)?;
+        let mut message: M = read(response)?;
         strip(&mut message, &self.namespace);
         Ok(message.encode_to_vec().into())
     }
 
-    fn count_keys(&self) {
-        self.counts.cache_keys.set(self.cache.borrow().len() as i64);
+    fn update_cache_size_metric(&self) {
+        self.metrics.cache_keys.set(self.cache.borrow().len() as i64);
     }
 }
 
-/// Registration of a read in the cache, removed when dropped.
+/// Unregisters a pending read from the cache when dropped.
 struct PendingReadGuard<'a> {
     cache: &'a RefCell<Cache>,
-    number: u64,
+    read_id: u64,
 }
 
 impl Drop for PendingReadGuard<'_> {
     fn drop(&mut self) {
-        self.cache.borrow_mut().cancel_read(self.number);
+        self.cache.borrow_mut().cancel_read(self.read_id);
     }
 }
 
-/// Write in progress. Invalidates the cache when dropped.
+/// Invalidates the ranges of a write in the cache when dropped.
 struct WriteGuard<'a> {
     kv: &'a Kv,
-    keys: Vec<KeyRange>,
+    ranges: Vec<KeyRange>,
 }
 
 impl WriteGuard<'_> {
-    fn publish_cache_size(&self) {
-        self.keys.iter().for_each(|range| self.kv.cache.borrow_mut().invalidate(range));
-        self.kv.count_keys();
+    fn invalidate_cache(&self) {
+        for range in &self.ranges {
+            self.kv.cache.borrow_mut().invalidate(range);
+        }
+        self.kv.update_cache_size_metric();
     }
 }
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        self.publish_cache_size();
+        self.invalidate_cache();
     }
 }
 
 /// Collects all ranges that either branch of a transaction may write.
-fn written_ranges(txn: &pb::TxnRequest, written: &mut Vec<KeyRange>) {
+fn collect_written_ranges(txn: &pb::TxnRequest, ranges: &mut Vec<KeyRange>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
-            Some(Request::RequestPut(put)) => written.push(KeyRange::single(put.key.clone())),
+            Some(Request::RequestPut(put)) => ranges.push(KeyRange::single(put.key.clone())),
             Some(Request::RequestDeleteRange(delete)) => {
                 let key = delete.key.clone();
                 let end = delete.range_end.clone();
-                written.push(KeyRange::from_wire(key, end));
+                ranges.push(KeyRange::from_wire(key, end));
             }
-            Some(Request::RequestTxn(txn)) => written_ranges(txn, written),
+            Some(Request::RequestTxn(txn)) => collect_written_ranges(txn, ranges),
             Some(Request::RequestRange(_)) | None => {}
         }
     }
 }
 
-/// Refuses an empty key, which the namespace's prefix would turn into a valid one.
-fn not_empty(key: &Bytes) -> Result<(), Refusal> {
+/// Rejects an empty key, which would become valid once the namespace prefix is added.
+fn reject_empty_key(key: &Bytes) -> Result<(), ErrorTrailers> {
     if key.is_empty() { Err(errors::EMPTY_KEY.status().into()) } else { Ok(()) }
 }
 
-/// Returns the revision in a reply's header. All replies have the header in the same field, so any
-/// of their types decodes it.
-fn revision(answer: &Bytes) -> i64 {
-    let headed = pb::CompactionResponse::decode(answer.clone());
-    headed.ok().and_then(|headed| headed.header).map_or(0, |header| header.revision)
+/// Returns the revision in the header of any encoded `KV` response. The header always has the same
+/// field number, and `CompactionResponse` has no other fields, so decoding skips the rest.
+fn header_revision(response: &Bytes) -> i64 {
+    let header =
+        pb::CompactionResponse::decode(response.clone()).ok().and_then(|response| response.header);
+    header.map_or(0, |header| header.revision)
 }

@@ -1,4 +1,4 @@
-//! Streams of lease renewals, which are passed on one by one.
+//! Forwards `LeaseKeepAlive` streams to the cluster, one renewal at a time.
 
 use std::future::pending;
 use std::pin::pin;
@@ -8,76 +8,84 @@ use http::HeaderMap;
 use mainstay_grpc::Encoding;
 use mainstay_grpc::method::Rpc;
 
-use crate::grpc::{Body, Messages, framed, messages};
-use crate::outbox::{Outbox, Reader};
-use crate::upstream::{Upstream, refusal};
+use crate::grpc::{Body, Messages, frame_message, messages};
+use crate::outbox::{Outbox, OutboxReader};
+use crate::upstream::{Upstream, extract_trailers};
 
-/// Maximum renewals of a stream without a reply. Further ones stay at the client. A member stops
-/// reading from a client that does not read its replies, and all clients share one connection.
-const PENDING_MAX: usize = 256;
+/// Maximum number of renewals per stream that await a response. At the limit, the proxy stops
+/// reading from that client. Otherwise a client that ignores its responses would make the member
+/// stop reading from the connection that all clients share.
+const PENDING_RENEWALS_MAX: usize = 256;
 
-/// Copies renewals to the cluster and replies to the client, until one side ends.
+/// Forwards renewals to the cluster and responses to the client, until the call finishes.
 pub(crate) async fn forward_renewals(
     upstream: Rc<Upstream>,
     headers: HeaderMap,
     mut requests: Messages,
     outbox: Rc<Outbox>,
 ) {
-    let asks = Rc::<Outbox>::default();
-    let body = Body::Requests(Reader::new(&asks));
-    let mut beginning = pin!(upstream.send(Rpc::LeaseKeepAlive.method().path, headers, body));
-    let mut answers = None::<Messages>;
-    let mut unanswered = 0;
-    let mut is_asking = true;
-    let end = loop {
+    let upstream_requests = Rc::<Outbox>::default();
+    let body = Body::Requests(OutboxReader::new(&upstream_requests));
+    let mut upstream_call = pin!(upstream.send(Rpc::LeaseKeepAlive.method().path, headers, body));
+    let mut responses = None::<Messages>;
+    let mut pending_renewals = 0;
+    let mut is_client_sending = true;
+
+    let final_trailers = loop {
         if outbox.is_reader_dropped() {
             break None;
         }
-        let has_begun = answers.is_some();
-        let next = async {
-            match &mut answers {
-                Some(answers) if !outbox.is_full() => answers.next().await,
+
+        let has_response_stream = responses.is_some();
+        let can_read_request = is_client_sending && pending_renewals < PENDING_RENEWALS_MAX;
+        let next_response = async {
+            match &mut responses {
+                Some(responses) if !outbox.is_full() => responses.next().await,
                 _ => pending().await,
             }
         };
+
         tokio::select! {
             () = outbox.drained() => {}
-            begun = &mut beginning, if !has_begun => match begun {
-                Ok(begun) if begun.headers().contains_key("grpc-status") => {
-                    break Some(refusal(begun.headers()));
+            result = &mut upstream_call, if !has_response_stream => match result {
+                Ok(response) if response.headers().contains_key("grpc-status") => {
+                    break Some(extract_trailers(response.headers()));
                 }
-                Ok(begun) => {
+                Ok(response) => {
                     let bytes_max = upstream.options().receive_bytes_max;
-                    answers = Some(messages(begun.into_body(), (Encoding::Identity, bytes_max), Default::default()));
+                    let body = response.into_body();
+                    let reader = messages(body, Encoding::Identity, bytes_max, Default::default());
+                    responses = Some(reader);
                 }
                 Err(status) => break Some(status.into()),
             },
-            answer = next => match answer {
-                Ok(Some(answer)) => {
-                    unanswered = usize::saturating_sub(unanswered, 1);
-                    outbox.push(framed(&[&answer]));
+            result = next_response => match result {
+                Ok(Some(message)) => {
+                    pending_renewals = usize::saturating_sub(pending_renewals, 1);
+                    outbox.push(frame_message(&[&message]));
                 }
                 Ok(None) => {
-                    let trailers = answers.as_mut().and_then(Messages::trailers);
-                    break Some(refusal(&trailers.unwrap_or_default()));
+                    let trailers = responses.as_mut().and_then(Messages::trailers);
+                    break Some(extract_trailers(&trailers.unwrap_or_default()));
                 }
                 Err(status) => break Some(status.into()),
             },
-            request = requests.next(), if is_asking && unanswered < PENDING_MAX => match request {
+            result = requests.next(), if can_read_request => match result {
                 Ok(Some(request)) => {
-                    unanswered += 1;
-                    asks.push(framed(&[&request]));
+                    pending_renewals += 1;
+                    upstream_requests.push(frame_message(&[&request]));
                 }
                 Ok(None) => {
-                    is_asking = false;
-                    asks.end(HeaderMap::new());
+                    is_client_sending = false;
+                    upstream_requests.end(HeaderMap::new());
                 }
                 Err(status) => break Some(status.into()),
             },
         }
     };
-    if let Some(refusal) = end {
-        outbox.end(refusal.0);
+
+    if let Some(trailers) = final_trailers {
+        outbox.end(trailers.0);
     }
-    asks.abort();
+    upstream_requests.abort();
 }

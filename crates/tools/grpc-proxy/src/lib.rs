@@ -1,14 +1,18 @@
 //! `etcd grpc-proxy`: a gRPC proxy in front of a cluster.
 //!
-//! Most calls are passed on unchanged. The proxy adds these functions:
+//! Most calls are forwarded unchanged. The proxy adds these features:
 //!
-//! - Equal watches of many clients share one watch of the cluster ([`watch`]).
-//! - Serializable reads are answered from a cache ([`cache`]).
-//! - Clients can be restricted to the keys below a prefix ([`namespace`]).
-//! - The member list names the proxies instead of the members ([`registry`]).
+//! - Identical watches from many clients share one watch on the cluster (module `watch`).
+//! - Serializable reads are served from a cache (module `cache`).
+//! - Clients can be restricted to the keys under a prefix (module `namespace`).
+//! - The member list can name the proxies instead of the members (module `registry`).
 //!
-//! Behaviour and texts are those of `server/proxy/grpcproxy`, except where a module names a
-//! difference. Everything runs on one thread, so there are no locks.
+//! Behavior and error messages match etcd's `server/proxy/grpcproxy`, except where a module
+//! documents a difference. In this crate, *upstream* means the cluster that calls are forwarded to.
+//!
+//! The proxy is an ordinary client of that cluster, and knows nothing about Raft or storage.
+//! Everything runs on one thread, so there are no locks. Start reading at [`Proxy::serve`], then
+//! follow a request through the module `calls`.
 
 mod cache;
 mod calls;
@@ -35,7 +39,7 @@ use mainstay_proto::etcdserverpb as pb;
 use tokio::task::spawn_local;
 
 use kv::Kv;
-use metrics::Metrics;
+use metrics::ProxyMetrics;
 use namespace::Namespace;
 use registry::Registry;
 use upstream::Upstream;
@@ -44,93 +48,110 @@ use watch::Watches;
 pub use registry::Resolver;
 pub use serve::{ConnectionSettings, Listener};
 
-/// Settings of a proxy.
+/// The configuration of a proxy, from the flags of `etcd grpc-proxy start`.
+// RENAME Settings=GrpcProxySettings
 pub struct Settings {
-    /// `--endpoints`.
+    /// `--endpoints`: the client URLs of the cluster's members.
     pub endpoints: Vec<String>,
     /// Connection options and message limits for the members.
     pub upstream: Options,
-    /// Whether members are pinged, and if so, whether also without calls in progress
+    /// `None` disables keepalive pings to members; `Some(true)` pings idle connections too
     /// (`--dial-keepalive-time`, `--permit-without-stream`).
+    // RENAME pings=keepalive_pings
     pub pings: Option<bool>,
     /// `--endpoints-auto-sync-interval`: interval at which the member list is read.
     pub sync_interval: Option<Duration>,
-    /// `--advertise-client-url`. If it is empty, clients see the members.
+    /// `--advertise-client-url`. If it is empty, `MemberList` returns the cluster's members.
     pub advertise_client_url: String,
-    /// Connection options for the proxy's own address.
+    /// Options with which the health check connects to the proxy's own address.
+    // RENAME own=health_check_options
     pub own: Options,
     /// Registry through which proxies find each other.
     pub resolver: Option<Resolver>,
-    /// `--namespace`.
+    /// `--namespace`: a prefix that is added to all keys.
     pub namespace: String,
-    /// `--experimental-serializable-ordering`: no read returns an older revision than an earlier
-    /// one, by any client.
+    /// `--experimental-serializable-ordering`: a read never returns an older revision than any
+    /// earlier read through this proxy.
+    // RENAME in_order=enforces_read_order
     pub in_order: bool,
-    /// `--experimental-enable-grpc-logging`.
+    /// `--experimental-enable-grpc-logging`: log the method and client address of each call.
     pub logs_calls: bool,
 }
 
-/// A proxy without its listeners.
+/// The state that all client connections of a gRPC proxy share.
+// RENAME Proxy=GrpcProxy
 pub struct Proxy {
     upstream: Rc<Upstream>,
     namespace: Namespace,
-    metrics: Rc<Metrics>,
+    metrics: Rc<ProxyMetrics>,
     kv: Rc<Kv>,
     watches: Rc<Watches>,
     registry: Registry,
+    // RENAME own=health_check_options
     own: Options,
     logs_calls: bool,
     budget: Arc<Budget>,
 }
 
 impl Proxy {
-    /// Starts to connect to the cluster. Must be called in a `LocalSet`.
+    /// Creates a proxy and starts connecting to the cluster in the background.
     ///
     /// # Errors
-    /// An endpoint or a certificate cannot be used.
+    /// Fails if an endpoint or a certificate is invalid.
+    ///
+    /// # Panics
+    /// Panics if called outside a `LocalSet`.
     pub fn start(settings: Settings, budget: Arc<Budget>) -> Result<Rc<Proxy>, ConnectError> {
-        let Settings { endpoints, upstream, pings, own, logs_calls, .. } = settings;
+        let Settings { endpoints, upstream, pings, own: health_check_options, logs_calls, .. } =
+            settings;
         let upstream = Rc::new(Upstream::start(&endpoints, upstream, pings, &budget)?);
         if let Some(interval) = settings.sync_interval {
             let requires_tls = upstream.options().have_tls(&endpoints);
             spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
         }
+
         let namespace = Namespace(settings.namespace.into());
-        let counts = Rc::<Metrics>::default();
-        let kv =
-            Kv::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), settings.in_order);
+        let metrics = Rc::<ProxyMetrics>::default();
+        let kv = Kv::new(
+            Rc::clone(&upstream),
+            namespace.clone(),
+            Rc::clone(&metrics),
+            settings.in_order,
+        );
         let kv = Rc::new(kv);
-        let watches = Watches::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts));
+        let watches = Watches::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&metrics));
         let registry = Registry {
             upstream: Rc::clone(&upstream),
             kv: Rc::clone(&kv),
             address: settings.advertise_client_url,
             resolver: settings.resolver,
         };
+
         Ok(Rc::new(Proxy {
             upstream,
             namespace,
-            metrics: counts,
+            metrics,
             kv,
             watches,
             registry,
-            own,
+            own: health_check_options,
             logs_calls,
             budget,
         }))
     }
 }
 
-/// Reads the member list at each interval, and updates the endpoints. With `requires_tls`, the
-/// credentials of clients go to no plain one.
+/// Periodically updates the endpoints from the member list. If `requires_tls` is set, plaintext
+/// URLs are ignored, so that client credentials are never sent unencrypted.
 async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls: bool) {
     loop {
         tokio::time::sleep(interval).await;
+
         let request = pb::MemberListRequest { linearizable: true };
-        let found = upstream.request::<pb::MemberListResponse>(Rpc::MemberList, &request).await;
-        let endpoints: Vec<String> = match found {
+        let result = upstream.request::<pb::MemberListResponse>(Rpc::MemberList, &request).await;
+        let endpoints: Vec<String> = match result {
             // A member without a name has not started yet (clientv3, `Sync`).
-            Ok(found) => found
+            Ok(member_list) => member_list
                 .members
                 .into_iter()
                 .filter(|member| !member.name.is_empty() && !member.is_learner)
@@ -139,11 +160,12 @@ async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls
                     !requires_tls || upstream.options().have_tls(std::slice::from_ref(url))
                 })
                 .collect(),
-            Err(refusal) => {
-                tracing::warn!(error = %refusal.status(), "failed to fetch the member list");
+            Err(trailers) => {
+                tracing::warn!(error = %trailers.status(), "failed to fetch the member list");
                 continue;
             }
         };
+
         if !endpoints.is_empty()
             && let Err(error) = upstream.set_endpoints(&endpoints)
         {

@@ -12,51 +12,56 @@ use mainstay_metrics::{Sample, Table, Type};
 
 mainstay_metrics::declare! {
     /// Values for `/proxy/metrics`. As in etcd, hits and misses are gauges.
-    pub(crate) struct Metrics {
+    pub(crate) struct ProxyMetrics {
         /// Watchers that share an upstream watch with another.
         watchers_coalescing: Gauge = "etcd_grpc_proxy_watchers_coalescing_total",
         /// Responses that the cluster did not have to send, because watchers share a watch.
         events_coalescing: Counter = "etcd_grpc_proxy_events_coalescing_total",
-        /// Responses in the cache.
+        /// Number of responses in the cache.
         cache_keys: Gauge = "etcd_grpc_proxy_cache_keys_total",
-        /// Reads that the cache has answered.
+        /// Reads served from the cache.
         cache_hits: Gauge = "etcd_grpc_proxy_cache_hits_total",
-        /// Reads that the cache could not answer.
+        /// Serializable reads that had to be forwarded to the cluster.
         cache_misses: Gauge = "etcd_grpc_proxy_cache_misses_total",
     }
     others {
         /// Started calls and their status codes, by path.
-        calls: RefCell<BTreeMap<&'static str, Calls>>,
+        calls: RefCell<BTreeMap<&'static str, MethodCallCounts>>,
     }
 }
 
-struct Calls {
+struct MethodCallCounts {
     method: &'static Method,
     started: u64,
-    ended: [u64; Code::ALL.len()],
+    handled_by_code: [u64; Code::ALL.len()],
 }
 
-impl Metrics {
+impl ProxyMetrics {
     /// Counts the start of a call.
+    // RENAME begin=start_call
     pub(crate) fn begin(self: &Rc<Self>, method: &'static Method) -> CallMetrics {
         let mut calls = self.calls.borrow_mut();
-        let new = Calls { method, started: 0, ended: [0; Code::ALL.len()] };
-        calls.entry(method.path).or_insert(new).started += 1;
-        CallMetrics { counts: Rc::clone(self), method, has_ended: false }
+        let empty_counts =
+            MethodCallCounts { method, started: 0, handled_by_code: [0; Code::ALL.len()] };
+        calls.entry(method.path).or_insert(empty_counts).started += 1;
+        CallMetrics { metrics: Rc::clone(self), method, is_finished: false }
     }
 
+    // RENAME end=count_finished_call
     fn end(&self, method: &'static Method, code: Code) {
         if let Some(calls) = self.calls.borrow_mut().get_mut(method.path) {
-            calls.ended[code as usize] += 1;
+            calls.handled_by_code[code as usize] += 1;
         }
     }
 
     /// Formats all metrics in Prometheus' text format.
+    // RENAME text=render
     pub(crate) fn text(&self, budget: &Budget) -> String {
         let mut table = Table::default();
         self.report(&mut table);
-        let mut started = Vec::new();
-        let mut handled = Vec::new();
+
+        let mut started_samples = Vec::new();
+        let mut handled_samples = Vec::new();
         for calls in self.calls.borrow().values() {
             let method = calls.method;
             let labels = [
@@ -64,52 +69,55 @@ impl Metrics {
                 ("grpc_service", method.service().to_owned()),
                 ("grpc_type", method.kind.label().to_owned()),
             ];
-            started.push(Sample::Value(labels.to_vec(), calls.started as f64));
-            for (code, count) in Code::ALL.iter().zip(calls.ended).filter(|(_, count)| *count > 0) {
+            started_samples.push(Sample::Value(labels.to_vec(), calls.started as f64));
+            for (code, count) in
+                Code::ALL.iter().zip(calls.handled_by_code).filter(|(_, count)| *count > 0)
+            {
                 let labels = [&[("grpc_code", code.name().to_owned())][..], &labels].concat();
-                handled.push(Sample::Value(labels, count as f64));
+                handled_samples.push(Sample::Value(labels, count as f64));
             }
         }
-        table.add(Type::Counter, "grpc_server_started_total", "Calls started.", started);
+
+        table.add(Type::Counter, "grpc_server_started_total", "Calls started.", started_samples);
         table.add(
             Type::Counter,
             "grpc_server_handled_total",
             "Calls completed, by status code.",
-            handled,
+            handled_samples,
         );
         mainstay_connections::report_limits(&mut table, budget);
         table.text()
     }
 }
 
-/// Counts the end of a call, also when it is dropped.
+/// Records the final status of one call. A call that is dropped early counts as canceled.
 pub(crate) struct CallMetrics {
-    counts: Rc<Metrics>,
+    metrics: Rc<ProxyMetrics>,
     method: &'static Method,
-    has_ended: bool,
+    is_finished: bool,
 }
 
 impl CallMetrics {
-    /// Counts the end of the call with the status in these trailers.
+    /// Counts the call as finished with the status in `trailers`.
+    // RENAME end=finish
     pub(crate) fn end(&mut self, trailers: &HeaderMap) {
-        let number =
+        let code_number =
             trailers.get("grpc-status").and_then(|value| value.to_str().ok()?.parse().ok());
-        let code = number.and_then(|number: usize| Code::ALL.get(number).copied());
-        self.has_ended = true;
-        self.counts.end(self.method, code.unwrap_or(Code::Unknown));
+        let code = code_number.and_then(|code_number: usize| Code::ALL.get(code_number).copied());
+        self.is_finished = true;
+        self.metrics.end(self.method, code.unwrap_or(Code::Unknown));
     }
 
-    /// Returns whether the end is counted.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.has_ended
+    /// Returns whether the final status has been recorded.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.is_finished
     }
 }
 
 impl Drop for CallMetrics {
-    /// The client has dropped the call.
     fn drop(&mut self) {
-        if !self.has_ended {
-            self.counts.end(self.method, Code::Canceled);
+        if !self.is_finished {
+            self.metrics.end(self.method, Code::Canceled);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! `--namespace`: restricts clients to the keys below a prefix, which they do not see.
+//! `--namespace`: restricts clients to the keys under a prefix, and hides that prefix from them.
 //!
-//! The rules are those of Go's `clientv3/namespace`: the prefix is added to keys, ranges and
-//! comparisons in requests, and removed from replies. As in etcd, locks and elections ignore the
-//! namespace.
+//! The rules match etcd's `clientv3/namespace`: the prefix is added to the keys, ranges and
+//! comparisons in requests, and removed from responses. As in etcd, locks and elections ignore
+//! the namespace.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_proto::etcdserverpb as pb;
@@ -11,10 +11,10 @@ use mainstay_types::prefix_end;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// Range end that means the end of all keys.
-const EVERYTHING: &[u8] = &[0];
+/// The special `range_end` that means no upper bound.
+const UNBOUNDED_RANGE_END: &[u8] = &[0];
 
-/// Prefix of all keys; an empty one changes nothing.
+/// The prefix that is added to all keys. An empty prefix leaves them unchanged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Namespace(pub(crate) Bytes);
 
@@ -25,21 +25,24 @@ impl Namespace {
     }
 
     /// Adds the prefix to a key.
+    // RENAME key=prefix_key
     pub(crate) fn key(&self, key: &Bytes) -> Bytes {
         if self.is_empty() {
             return key.clone();
         }
-        let mut whole = BytesMut::with_capacity(self.0.len() + key.len());
-        whole.put_slice(&self.0);
-        whole.put_slice(key);
-        whole.freeze()
+
+        let mut prefixed_key = BytesMut::with_capacity(self.0.len() + key.len());
+        prefixed_key.put_slice(&self.0);
+        prefixed_key.put_slice(key);
+        prefixed_key.freeze()
     }
 
-    /// Adds the prefix to a range end. The end of all keys becomes the end of the prefix.
+    /// Adds the prefix to a range end. An unbounded range is limited to the end of the namespace.
+    // RENAME end=prefix_range_end
     fn end(&self, end: &Bytes) -> Bytes {
         if self.is_empty() || end.is_empty() {
             end.clone()
-        } else if end == EVERYTHING {
+        } else if end == UNBOUNDED_RANGE_END {
             prefix_end(&self.0)
         } else {
             self.key(end)
@@ -47,15 +50,19 @@ impl Namespace {
     }
 
     /// Adds the prefix to a range.
+    // RENAME range=prefix_range
     pub(crate) fn range(&self, key: &mut Bytes, end: &mut Bytes) {
-        (*key, *end) = (self.key(key), self.end(end));
+        *key = self.key(key);
+        *end = self.end(end);
     }
 
     /// Adds the prefix to all keys of a transaction.
+    // RENAME txn=prefix_txn
     pub(crate) fn txn(&self, txn: &mut pb::TxnRequest) {
         for compare in &mut txn.compare {
             self.range(&mut compare.key, &mut compare.range_end);
         }
+
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match &mut op.request {
                 Some(Request::RequestRange(range)) => {
@@ -71,7 +78,8 @@ impl Namespace {
         }
     }
 
-    /// Removes the prefix from the keys of a reply.
+    /// Removes the prefix from the keys of a response.
+    // RENAME strip=strip_kvs
     pub(crate) fn strip<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
         for kv in kvs {
             if kv.key.starts_with(&self.0) {
@@ -80,7 +88,7 @@ impl Namespace {
         }
     }
 
-    /// Removes the prefix from all keys of a transaction's reply.
+    /// Removes the prefix from all keys in a transaction's response.
     pub(crate) fn strip_txn(&self, txn: &mut pb::TxnResponse) {
         for op in &mut txn.responses {
             match &mut op.response {
@@ -93,10 +101,12 @@ impl Namespace {
         }
     }
 
-    /// Keeps only a lease's keys in the namespace, and removes their prefix.
+    /// Drops a lease's keys that are outside the namespace, and removes the prefix from the rest.
     pub(crate) fn strip_keys(&self, keys: &mut Vec<Bytes>) {
         keys.retain(|key| key.starts_with(&self.0));
-        keys.iter_mut().for_each(|key| *key = key.slice(self.0.len()..));
+        for key in keys {
+            *key = key.slice(self.0.len()..);
+        }
     }
 }
 
@@ -105,23 +115,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_stay_in_the_namespace() {
-        let moved = |prefix: &'static [u8], key: &'static [u8], end: &'static [u8]| {
+    fn prefixed_range_stays_within_namespace() {
+        let apply_namespace = |prefix: &'static [u8], key: &'static [u8], end: &'static [u8]| {
             let mut key = Bytes::from_static(key);
             let mut end = Bytes::from_static(end);
             Namespace(prefix.into()).range(&mut key, &mut end);
             (key.to_vec(), end.to_vec())
         };
-        assert_eq!(moved(b"a/", b"k", b""), (b"a/k".to_vec(), vec![]));
-        assert_eq!(moved(b"a/", b"k", b"l"), (b"a/k".to_vec(), b"a/l".to_vec()));
-        assert_eq!(moved(b"a/", b"k", b"\0"), (b"a/k".to_vec(), b"a0".to_vec()));
-        assert_eq!(moved(b"a\xff", b"k", b"\0"), (b"a\xffk".to_vec(), b"b".to_vec()));
-        assert_eq!(moved(b"\xff\xff", b"", b"\0"), (b"\xff\xff".to_vec(), b"\0".to_vec()));
-        assert_eq!(moved(b"", b"k", b"\0"), (b"k".to_vec(), b"\0".to_vec()));
+
+        assert_eq!(apply_namespace(b"a/", b"k", b""), (b"a/k".to_vec(), vec![]));
+        assert_eq!(apply_namespace(b"a/", b"k", b"l"), (b"a/k".to_vec(), b"a/l".to_vec()));
+        assert_eq!(apply_namespace(b"a/", b"k", b"\0"), (b"a/k".to_vec(), b"a0".to_vec()));
+        assert_eq!(apply_namespace(b"a\xff", b"k", b"\0"), (b"a\xffk".to_vec(), b"b".to_vec()));
+        assert_eq!(
+            apply_namespace(b"\xff\xff", b"", b"\0"),
+            (b"\xff\xff".to_vec(), b"\0".to_vec())
+        );
+        assert_eq!(apply_namespace(b"", b"k", b"\0"), (b"k".to_vec(), b"\0".to_vec()));
     }
 
     #[test]
-    fn a_lease_tells_only_keys_of_the_namespace() {
+    fn strip_keys_drops_lease_keys_outside_namespace() {
         let mut keys = ["a/1", "b/2", "a", "a/"].map(Bytes::from).to_vec();
         Namespace("a/".into()).strip_keys(&mut keys);
         assert_eq!(keys, ["1", ""]);

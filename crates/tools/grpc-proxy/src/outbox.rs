@@ -1,4 +1,4 @@
-//! Bounded queue of messages for one reader, which takes them at its own pace.
+//! A queue of outgoing messages for one stream, which signals when its reader is too slow.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,40 +10,40 @@ use http::HeaderMap;
 use mainstay_types::limits::{WATCH_OUTBOX_BYTES_MAX, WATCH_OUTBOXES_BYTES_MAX};
 use tokio::sync::Notify;
 
-/// Memory of a queued piece in addition to its bytes.
-const OVERHEAD_BYTES: usize = 64;
-/// Small queued pieces are joined up to this size. Each piece is an HTTP/2 frame, and peers treat
-/// very many small frames as an attack.
-const JOINED_BYTES: usize = 16 << 10;
-/// Bytes that may always wait for one reader, whatever waits for others. A reader over its limit
-/// counts as slow until only half of this remains.
+/// Estimated memory used by a queued chunk in addition to its data.
+const CHUNK_OVERHEAD_BYTES: usize = 64;
+/// Small chunks are merged up to this size. Each chunk becomes an HTTP/2 frame, and peers treat a
+/// flood of small frames as an attack.
+const MERGED_CHUNK_BYTES_MAX: usize = 16 << 10;
+/// Bytes that an outbox may hold even if the shared limit is exceeded. A full outbox stays full
+/// until it has drained to half of this.
 const GUARANTEED_BYTES: usize = 64 << 10;
 
-/// Writers' end of the queue.
+/// The writing end of the queue.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    inner: RefCell<Inner>,
-    /// Bytes that wait for all readers that share one limit.
-    all_bytes: Rc<Cell<usize>>,
+    state: RefCell<OutboxState>,
+    /// Total bytes queued in all outboxes that share one limit.
+    shared_bytes: Rc<Cell<usize>>,
     /// Notified when the reader has taken most of its messages, or is dropped.
     drained: Notify,
 }
 
 #[derive(Default)]
-struct Inner {
-    /// Pieces of messages, in order.
-    messages: VecDeque<Bytes>,
+struct OutboxState {
+    /// Messages or parts of messages, in sending order.
+    chunks: VecDeque<Bytes>,
     bytes: usize,
     /// Trailers that follow the last message.
-    end: Option<HeaderMap>,
-    reader_dropped: bool,
-    /// Set when the limit was exceeded, until most messages are taken.
-    was_full: bool,
+    trailers: Option<HeaderMap>,
+    is_reader_dropped: bool,
+    /// Set when the limit is reached, and cleared once most of the queue has drained.
+    is_full: bool,
     waker: Option<Waker>,
 }
 
-impl Inner {
-    fn wake(&mut self) {
+impl OutboxState {
+    fn wake_reader(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
@@ -51,118 +51,132 @@ impl Inner {
 }
 
 impl Outbox {
-    /// Returns a queue that shares [`WATCH_OUTBOXES_BYTES_MAX`] with others.
-    pub(crate) fn sharing(all: &Rc<Cell<usize>>) -> Outbox {
-        Outbox { all_bytes: Rc::clone(all), ..Outbox::default() }
+    /// Creates an outbox that shares [`WATCH_OUTBOXES_BYTES_MAX`] with others.
+    // RENAME sharing=with_shared_limit
+    pub(crate) fn sharing(shared_bytes: &Rc<Cell<usize>>) -> Outbox {
+        Outbox { shared_bytes: Rc::clone(shared_bytes), ..Outbox::default() }
     }
 
-    /// Adds a message, or a part of one. All parts of a message must follow one another.
-    pub(crate) fn push(&self, message: Bytes) {
-        let mut inner = self.inner.borrow_mut();
-        if inner.reader_dropped {
+    /// Queues a message or a part of one. The parts of a message must be pushed consecutively.
+    pub(crate) fn push(&self, chunk: Bytes) {
+        let mut state = self.state.borrow_mut();
+        if state.is_reader_dropped {
             return;
         }
-        let bytes = message.len() + OVERHEAD_BYTES;
-        inner.bytes += bytes;
-        self.all_bytes.set(self.all_bytes.get() + bytes);
-        let is_over_budget = self.all_bytes.get() >= WATCH_OUTBOXES_BYTES_MAX;
-        let most = if is_over_budget { GUARANTEED_BYTES } else { WATCH_OUTBOX_BYTES_MAX };
-        inner.was_full |= inner.bytes >= most;
-        inner.messages.push_back(message);
-        inner.wake();
+
+        let bytes = chunk.len() + CHUNK_OVERHEAD_BYTES;
+        state.bytes += bytes;
+        self.shared_bytes.set(self.shared_bytes.get() + bytes);
+        let is_over_budget = self.shared_bytes.get() >= WATCH_OUTBOXES_BYTES_MAX;
+        let bytes_max = if is_over_budget { GUARANTEED_BYTES } else { WATCH_OUTBOX_BYTES_MAX };
+        state.is_full |= state.bytes >= bytes_max;
+
+        state.chunks.push_back(chunk);
+        state.wake_reader();
     }
 
-    /// Ends the call after the queued messages. Only the first call has an effect.
+    /// Closes the stream after the queued messages. If called twice, the first trailers win.
+    // RENAME end=close
     pub(crate) fn end(&self, trailers: HeaderMap) {
-        let mut inner = self.inner.borrow_mut();
-        inner.end.get_or_insert(trailers);
-        inner.wake();
+        let mut state = self.state.borrow_mut();
+        state.trailers.get_or_insert(trailers);
+        state.wake_reader();
     }
 
-    /// Ends the call now, and drops the queued messages.
+    /// Closes the stream immediately, discarding the queued messages.
     pub(crate) fn abort(&self) {
-        let mut inner = self.inner.borrow_mut();
-        self.all_bytes.set(self.all_bytes.get() - std::mem::take(&mut inner.bytes));
-        inner.messages.clear();
-        inner.was_full = false;
-        inner.end.get_or_insert_default();
-        inner.wake();
+        let mut state = self.state.borrow_mut();
+        self.shared_bytes.set(self.shared_bytes.get() - std::mem::take(&mut state.bytes));
+        state.chunks.clear();
+        state.is_full = false;
+        state.trailers.get_or_insert_default();
+        state.wake_reader();
         self.drained.notify_waiters();
     }
 
-    /// Returns whether the reader is too slow ([`WATCH_OUTBOX_BYTES_MAX`]). Then no message should
-    /// be added until the reader has taken most of the others.
+    /// Returns whether the reader is too slow (see [`WATCH_OUTBOX_BYTES_MAX`]). Writers should
+    /// then wait for the queue to drain, because `push` does not enforce the limit.
     pub(crate) fn is_full(&self) -> bool {
-        self.inner.borrow().was_full
+        self.state.borrow().is_full
     }
 
-    /// Returns whether the reader is dropped.
+    /// Returns whether the reader has been dropped or has consumed the trailers.
     pub(crate) fn is_reader_dropped(&self) -> bool {
-        self.inner.borrow().reader_dropped
+        self.state.borrow().is_reader_dropped
     }
 
-    /// Ends the current calls of [`Outbox::drained`].
+    /// Wakes all tasks that are waiting in [`Outbox::drained`].
     pub(crate) fn wake_writers(&self) {
         self.drained.notify_waiters();
     }
 
     /// Waits until the queue is no longer full, the reader is dropped, or the writers are woken.
+    // RENAME drained=wait_until_drained
     pub(crate) async fn drained(&self) {
         self.drained.notified().await;
     }
 }
 
-/// Reader's end of the queue.
-pub(crate) struct Reader(Rc<Outbox>);
+/// The reading end of the queue.
+pub(crate) struct OutboxReader {
+    outbox: Rc<Outbox>,
+}
 
-impl Reader {
-    /// Returns the reader of `outbox`.
-    pub(crate) fn new(outbox: &Rc<Outbox>) -> Reader {
-        Reader(Rc::clone(outbox))
+impl OutboxReader {
+    pub(crate) fn new(outbox: &Rc<Outbox>) -> OutboxReader {
+        OutboxReader { outbox: Rc::clone(outbox) }
     }
 
-    /// Returns the next messages, then the trailers, then `None`.
+    /// Yields the queued data as `Ok`, then the trailers as `Err`, and finally `None`.
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, HeaderMap>>> {
-        let mut inner = self.0.inner.borrow_mut();
-        let Some(first) = inner.messages.pop_front() else {
-            if let Some(end) = inner.end.take() {
-                inner.reader_dropped = true;
-                return Poll::Ready(Some(Err(end)));
+        let mut state = self.outbox.state.borrow_mut();
+        let Some(first_chunk) = state.chunks.pop_front() else {
+            if let Some(trailers) = state.trailers.take() {
+                state.is_reader_dropped = true;
+                return Poll::Ready(Some(Err(trailers)));
             }
-            if inner.reader_dropped {
+            if state.is_reader_dropped {
                 return Poll::Ready(None);
             }
-            inner.waker = Some(cx.waker().clone());
+            state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        let mut count = 1;
-        let mut len = first.len();
-        let mut joined = BytesMut::new();
-        while let Some(next) = inner.messages.pop_front_if(|next| len + next.len() <= JOINED_BYTES)
+
+        let mut chunk_count = 1;
+        let mut total_len = first_chunk.len();
+        let mut merged_data = BytesMut::new();
+        while let Some(chunk) =
+            state.chunks.pop_front_if(|chunk| total_len + chunk.len() <= MERGED_CHUNK_BYTES_MAX)
         {
-            if joined.is_empty() {
-                joined.extend_from_slice(&first);
+            if merged_data.is_empty() {
+                merged_data.extend_from_slice(&first_chunk);
             }
-            joined.extend_from_slice(&next);
-            (count, len) = (count + 1, len + next.len());
+            merged_data.extend_from_slice(&chunk);
+            chunk_count += 1;
+            total_len += chunk.len();
         }
-        let bytes = len + count * OVERHEAD_BYTES;
-        inner.bytes -= bytes;
-        self.0.all_bytes.set(self.0.all_bytes.get() - bytes);
-        if inner.was_full && inner.bytes < GUARANTEED_BYTES / 2 {
-            inner.was_full = false;
-            self.0.drained.notify_waiters();
+
+        let released_bytes = total_len + chunk_count * CHUNK_OVERHEAD_BYTES;
+        state.bytes -= released_bytes;
+        self.outbox.shared_bytes.set(self.outbox.shared_bytes.get() - released_bytes);
+        if state.is_full && state.bytes < GUARANTEED_BYTES / 2 {
+            state.is_full = false;
+            self.outbox.drained.notify_waiters();
         }
-        Poll::Ready(Some(Ok(if joined.is_empty() { first } else { joined.freeze() })))
+        Poll::Ready(Some(Ok(if merged_data.is_empty() {
+            first_chunk
+        } else {
+            merged_data.freeze()
+        })))
     }
 }
 
-impl Drop for Reader {
+impl Drop for OutboxReader {
     fn drop(&mut self) {
-        let mut inner = self.0.inner.borrow_mut();
-        self.0.all_bytes.set(self.0.all_bytes.get() - inner.bytes);
-        *inner = Inner { reader_dropped: true, ..Inner::default() };
-        self.0.drained.notify_waiters();
+        let mut state = self.outbox.state.borrow_mut();
+        self.outbox.shared_bytes.set(self.outbox.shared_bytes.get() - state.bytes);
+        *state = OutboxState { is_reader_dropped: true, ..OutboxState::default() };
+        self.outbox.drained.notify_waiters();
     }
 }
 
@@ -170,34 +184,38 @@ impl Drop for Reader {
 mod tests {
     use super::*;
 
-    fn push(outbox: &Outbox, kilobytes: usize) {
+    fn push_kilobytes(outbox: &Outbox, kilobytes: usize) {
         outbox.push(vec![0; kilobytes << 10].into());
     }
 
     #[test]
-    fn a_reader_is_behind_when_too_much_waits_for_it_or_for_all() {
-        let all = Rc::default();
-        let one = Rc::new(Outbox::sharing(&all));
-        let other = Rc::new(Outbox::sharing(&all));
-        let readers = [Reader::new(&one), Reader::new(&other)];
-        push(&other, 100);
-        assert!(!other.is_full(), "there is room");
+    fn outbox_is_full_when_own_or_shared_limit_is_reached() {
+        let shared_bytes = Rc::default();
+        let large_outbox = Rc::new(Outbox::sharing(&shared_bytes));
+        let small_outbox = Rc::new(Outbox::sharing(&shared_bytes));
+        let readers = [OutboxReader::new(&large_outbox), OutboxReader::new(&small_outbox)];
+
+        push_kilobytes(&small_outbox, 100);
+        assert!(!small_outbox.is_full(), "no limit has been reached yet");
+
         for _ in 0..WATCH_OUTBOXES_BYTES_MAX >> 20 {
-            push(&one, 1 << 10);
+            push_kilobytes(&large_outbox, 1 << 10);
         }
-        assert!(one.is_full());
-        push(&other, 1);
-        assert!(other.is_full(), "there is none left");
+        assert!(large_outbox.is_full());
+        push_kilobytes(&small_outbox, 1);
+        assert!(small_outbox.is_full(), "the shared limit has been reached");
+
         let mut cx = Context::from_waker(Waker::noop());
-        let mut take =
+        let mut read_chunk =
             || assert!(matches!(readers[1].poll_next(&mut cx), Poll::Ready(Some(Ok(_)))));
-        take();
-        assert!(!other.is_full());
-        take();
+        read_chunk();
+        assert!(!small_outbox.is_full());
+        read_chunk();
         assert!(readers[1].poll_next(&mut cx).is_pending());
+
         drop(readers);
-        assert!(all.get() == 0 && one.is_reader_dropped());
-        push(&one, 1);
-        assert_eq!(all.get(), 0, "nobody reads it");
+        assert!(shared_bytes.get() == 0 && large_outbox.is_reader_dropped());
+        push_kilobytes(&large_outbox, 1);
+        assert_eq!(shared_bytes.get(), 0, "a push without a reader is discarded");
     }
 }

@@ -1,5 +1,5 @@
-//! Registry of proxies: each has a key below `--resolver-prefix`, with a lease, in the form of Go's
-//! `clientv3/naming/endpoints`.
+//! The registry of proxies. Each proxy keeps a leased key under `--resolver-prefix`, in the format
+//! of etcd's `clientv3/naming/endpoints`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,27 +8,29 @@ use mainstay_grpc::method::Rpc;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use serde_json::{Value, json};
 
-use crate::grpc::{Refusal, own_headers, read};
+use crate::grpc::{ErrorTrailers, default_grpc_headers, read};
 use crate::kv::Kv;
 use crate::upstream::Upstream;
 
-/// Pause after a failed registration (etcd, `registerRetryRate`).
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay after a failed registration (etcd, `registerRetryRate`).
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of renewals within the time to live of the lease.
 const RENEWALS_PER_TTL: u32 = 3;
 /// Timeout for revoking the lease when the proxy stops.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Location of the registry.
+/// Where and for how long proxies register themselves in the cluster.
 #[derive(Clone, Debug)]
+// RENAME Resolver=ProxyRegistrySettings
 pub struct Resolver {
-    /// `--resolver-prefix`.
+    /// `--resolver-prefix`: the key prefix under which proxies register.
     pub prefix: String,
     /// `--resolver-ttl`: number of seconds after which a dead proxy is removed.
     pub ttl_seconds: i64,
 }
 
-/// Source of the member list for clients.
+/// Registers this proxy, and lists all proxies in response to `MemberList`.
+// RENAME Registry=ProxyRegistry
 pub(crate) struct Registry {
     pub(crate) upstream: Rc<Upstream>,
     pub(crate) kv: Rc<Kv>,
@@ -38,20 +40,20 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// Returns the registered proxies, or only this one if there are none. Like etcd's, the reply
-    /// has no header.
+    /// Returns the registered proxies, or only this one if there are none. As in etcd, the
+    /// response has no header.
     pub(crate) async fn members(&self) -> pb::MemberListResponse {
-        let mut members = self.registered().await.unwrap_or_default();
+        let mut members = self.fetch_registered_proxies().await.unwrap_or_default();
         if members.is_empty() {
-            members = vec![member(host_name(), self.address.clone())];
+            members = vec![proxy_member(host_name(), self.address.clone())];
         }
         pb::MemberListResponse { members, ..pb::MemberListResponse::default() }
     }
 
-    async fn registered(&self) -> Option<Vec<pb::Member>> {
+    async fn fetch_registered_proxies(&self) -> Option<Vec<pb::Member>> {
         let prefix = format!("{}/", self.resolver.as_ref()?.prefix);
         let mut range_end = prefix.clone().into_bytes();
-        // The prefix ends with '/', which has a successor.
+        // The last byte is '/', so incrementing it cannot overflow.
         *range_end.last_mut()? += 1;
         let request = pb::RangeRequest {
             key: prefix.into(),
@@ -59,41 +61,46 @@ impl Registry {
             serializable: true,
             ..pb::RangeRequest::default()
         };
+
         let request = request.encode_to_vec().into();
-        let answer = self.kv.call(Rpc::Range, &own_headers(), request).await.ok()?;
-        let found: pb::RangeResponse = read(answer).ok()?;
-        let read = |kv: &mainstay_proto::mvccpb::KeyValue| {
+        let response_bytes =
+            self.kv.call(Rpc::Range, &default_grpc_headers(), request).await.ok()?;
+        let response: pb::RangeResponse = read(response_bytes).ok()?;
+
+        let parse_registration = |kv: &mainstay_proto::mvccpb::KeyValue| {
             let endpoint: Value = serde_json::from_slice(&kv.value).ok()?;
             let metadata: Value = serde_json::from_str(endpoint["Metadata"].as_str()?).ok()?;
             let name = metadata["name"].as_str().unwrap_or_default();
-            Some(member(name.to_owned(), endpoint["Addr"].as_str()?.to_owned()))
+            Some(proxy_member(name.to_owned(), endpoint["Addr"].as_str()?.to_owned()))
         };
-        Some(found.kvs.iter().filter_map(read).collect())
+        Some(response.kvs.iter().filter_map(parse_registration).collect())
     }
 
-    /// Keeps the proxy registered until `stop`, then removes it.
+    /// Keeps the proxy registered until `stop` completes, then deregisters it.
     pub(crate) async fn keep_registered(&self, stop: impl Future<Output = ()>) {
         let Some(resolver) = &self.resolver else { return stop.await };
-        let lease = std::cell::Cell::new(0);
-        let staying = async {
+
+        let lease_id = std::cell::Cell::new(0);
+        let registration_loop = async {
             loop {
-                let Err(refusal) = self.register_once(resolver, &lease).await;
-                let status = refusal.status();
+                let Err(trailers) = self.register_and_renew(resolver, &lease_id).await;
+                let status = trailers.status();
                 tracing::warn!(error = %status, "not registered; trying again");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! {
             () = stop => {}
-            () = staying => {}
+            () = registration_loop => {}
         }
-        if lease.get() != 0 {
-            let request = pb::LeaseRevokeRequest { id: lease.get() };
-            let revoking =
+
+        if lease_id.get() != 0 {
+            let request = pb::LeaseRevokeRequest { id: lease_id.get() };
+            let revoke_call =
                 self.upstream.request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
-            let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoking).await {
+            let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoke_call).await {
                 Ok(Ok(_)) => return,
-                Ok(Err(refusal)) => refusal.status().to_string(),
+                Ok(Err(trailers)) => trailers.status().to_string(),
                 Err(_) => format!("no member responded within {REVOKE_TIMEOUT:?}"),
             };
             tracing::warn!(
@@ -104,44 +111,48 @@ impl Registry {
         }
     }
 
-    /// Registers the proxy with a new lease, and renews it until it ends.
-    async fn register_once(
+    /// Registers the proxy under a new lease, and renews the lease until a request fails or it
+    /// expires. Stores its ID in `lease_id`, so that the caller can revoke it.
+    async fn register_and_renew(
         &self,
         resolver: &Resolver,
-        lease: &std::cell::Cell<i64>,
-    ) -> Result<std::convert::Infallible, Refusal> {
+        lease_id: &std::cell::Cell<i64>,
+    ) -> Result<std::convert::Infallible, ErrorTrailers> {
         let ttl = resolver.ttl_seconds;
-        let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted: pb::LeaseGrantResponse =
-            self.upstream.request(Rpc::LeaseGrant, &grant).await?;
-        lease.set(granted.id);
+        let grant_request = pb::LeaseGrantRequest { ttl, id: 0 };
+        let lease: pb::LeaseGrantResponse =
+            self.upstream.request(Rpc::LeaseGrant, &grant_request).await?;
+        lease_id.set(lease.id);
+
         let endpoint = json!({
             "Op": 0,
             "Addr": self.address,
             "Metadata": json!({ "name": host_name() }).to_string(),
         });
-        let put = pb::PutRequest {
+        let put_request = pb::PutRequest {
             key: self.kv.namespace().key(&format!("{}/{}", resolver.prefix, self.address).into()),
             value: endpoint.to_string().into(),
-            lease: granted.id,
+            lease: lease.id,
             ..pb::PutRequest::default()
         };
-        self.upstream.request::<pb::PutResponse>(Rpc::Put, &put).await?;
+        self.upstream.request::<pb::PutResponse>(Rpc::Put, &put_request).await?;
         tracing::info!(addr = self.address, "lease-ttl" = ttl, "registered session with lease");
-        let renewal = pb::LeaseKeepAliveRequest { id: granted.id };
-        let pause = Duration::from_secs(granted.ttl.max(1).unsigned_abs()) / RENEWALS_PER_TTL;
+
+        let renewal_request = pb::LeaseKeepAliveRequest { id: lease.id };
+        let renewal_interval =
+            Duration::from_secs(lease.ttl.max(1).unsigned_abs()) / RENEWALS_PER_TTL;
         loop {
-            tokio::time::sleep(pause).await;
-            let renewed: pb::LeaseKeepAliveResponse =
-                self.upstream.request(Rpc::LeaseKeepAlive, &renewal).await?;
-            if renewed.ttl <= 0 {
+            tokio::time::sleep(renewal_interval).await;
+            let response: pb::LeaseKeepAliveResponse =
+                self.upstream.request(Rpc::LeaseKeepAlive, &renewal_request).await?;
+            if response.ttl <= 0 {
                 return Err(mainstay_grpc::errors::LEASE_NOT_FOUND.status().into());
             }
         }
     }
 }
 
-fn member(name: String, client_url: String) -> pb::Member {
+fn proxy_member(name: String, client_url: String) -> pb::Member {
     pb::Member { name, client_ur_ls: vec![client_url], ..pb::Member::default() }
 }
 

@@ -31,65 +31,72 @@ use crate::upstream::LocalExecutor;
 
 /// Timeout for closing an encrypted connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after the system refused to accept a connection.
-const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before the next attempt after `accept` fails.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Socket that accepts clients.
+/// A socket on which the proxy accepts clients.
+// RENAME Listener=GrpcProxyListener
 pub struct Listener {
-    /// The bound socket.
+    /// The socket, already bound and listening.
     pub socket: TcpListener,
-    /// TLS configuration; `None` for plain text.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<ServerTls>>,
-    /// Whether the listener serves only health and metrics, and no calls.
+    /// Whether the listener serves only health and metrics, and no gRPC calls.
     pub metrics_only: bool,
 }
 
 /// Settings for client connections.
 #[derive(Clone, Copy, Debug)]
+// RENAME ConnectionSettings=ProxyConnectionSettings
 pub struct ConnectionSettings {
-    /// `--grpc-keepalive-interval` and `-timeout`.
+    /// `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
     pub keepalive: Keepalive,
     /// `--max-concurrent-streams`, per connection.
     pub max_concurrent_streams: u32,
 }
 
 impl Proxy {
-    /// Serves all listeners until `stop`, then removes the proxy from the registry. Must be called
-    /// in a `LocalSet`.
+    /// Serves all listeners until `stop` completes, then removes the proxy from the registry.
+    ///
+    /// # Panics
+    /// Panics if called outside a `LocalSet`.
     pub async fn serve(
         self: Rc<Proxy>,
         listeners: Vec<Listener>,
-        serving: ConnectionSettings,
+        settings: ConnectionSettings,
         stop: impl Future<Output = ()>,
     ) {
-        let control = |budget, connections| {
+        let new_admission_control = |budget, connections| {
             Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.time()))
         };
-        let clients = control(Arc::clone(&self.budget), connections_max());
+        let client_control = new_admission_control(Arc::clone(&self.budget), connections_max());
+
         for listener in listeners {
-            // Probes have memory and descriptors of their own.
-            let control = match listener.metrics_only {
-                true => control(
-                    Arc::new(Budget::new(self.budget.limit() / 4)),
-                    RESERVED_FDS as usize / 2,
-                ),
-                false => Arc::clone(&clients),
+            // A metrics listener has its own memory and file descriptors, so that health probes
+            // still work when clients have used up their limits.
+            let control = if listener.metrics_only {
+                let budget = Arc::new(Budget::new(self.budget.limit() / 4));
+                new_admission_control(budget, RESERVED_FDS as usize / 2)
+            } else {
+                Arc::clone(&client_control)
             };
             let proxy = Rc::clone(&self);
-            spawn_local(accept(proxy, Rc::new(listener), serving, control));
+            spawn_local(accept_connections(proxy, Rc::new(listener), settings, control));
         }
+
         self.registry.keep_registered(stop).await;
     }
 
-    async fn handle(
+    async fn handle_request(
         &self,
         request: Request<Incoming>,
         admission: &Rc<Admission>,
         metrics_only: bool,
     ) -> Response<Body> {
-        let kind = request.headers().get(http::header::CONTENT_TYPE);
-        let is_call = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        if metrics_only || !is_call {
+        let content_type = request.headers().get(http::header::CONTENT_TYPE);
+        let is_grpc = content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
+        if metrics_only || !is_grpc {
             // Boxed, because the future of every call would otherwise be as large as this one.
             return Box::pin(async {
                 let mut response = self.endpoint(&request).await;
@@ -98,8 +105,9 @@ impl Proxy {
             })
             .await;
         }
+
         if self.logs_calls {
-            // Log no contents: they include keys, values and passwords.
+            // Never log message contents, which include keys, values and passwords.
             tracing::info!(
                 "grpc.path" = request.uri().path(),
                 "peer.address" = admission.remote(),
@@ -110,49 +118,52 @@ impl Proxy {
     }
 }
 
-/// Returns the maximum number of connections. Each one takes a descriptor, and calls to the cluster
-/// take few.
+/// Returns the maximum number of client connections. Each uses one file descriptor, and the
+/// connections to the cluster need only a few.
 fn connections_max() -> usize {
-    let all = mainstay_env_os::descriptor_limit();
-    let free = all.saturating_sub(RESERVED_FDS.min(all / 2));
-    usize::try_from(free).unwrap_or(usize::MAX)
+    let fd_limit = mainstay_env_os::descriptor_limit();
+    let available_fds = fd_limit.saturating_sub(RESERVED_FDS.min(fd_limit / 2));
+    usize::try_from(available_fds).unwrap_or(usize::MAX)
 }
 
-async fn accept(
+async fn accept_connections(
     proxy: Rc<Proxy>,
     listener: Rc<Listener>,
-    serving: ConnectionSettings,
+    settings: ConnectionSettings,
     control: Arc<AdmissionControl>,
 ) {
     loop {
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
-                // The members check the credentials, so all clients get the same share.
+                // Only the members check credentials, so the proxy trusts all clients equally.
                 let admission = Rc::new(Admission::new(&control, &remote.to_string()));
                 admission.mark_trusted();
-                // At the limit, further connections wait in the system's queue.
+
+                // At the limit, further connections wait in the kernel's accept queue.
                 let permit = admission.take_place().await;
                 let proxy = Rc::clone(&proxy);
                 let listener = Rc::clone(&listener);
                 spawn_local(async move {
                     admission
-                        .run(pin!(handshake(proxy, &listener, serving, socket, &admission)))
+                        .run(pin!(handshake_and_serve(
+                            proxy, &listener, settings, socket, &admission
+                        )))
                         .await;
                     drop(permit);
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(REFUSED_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn handshake(
+async fn handshake_and_serve(
     proxy: Rc<Proxy>,
     listener: &Listener,
-    serving: ConnectionSettings,
+    settings: ConnectionSettings,
     socket: TcpStream,
     admission: &Rc<Admission>,
 ) {
@@ -160,17 +171,25 @@ async fn handshake(
     set_tcp_options(&socket, TCP_KEEPALIVE);
     let metrics_only = listener.metrics_only;
     let Some(tls) = &listener.tls else {
-        return serve_connection(proxy, metrics_only, serving, socket, admission).await;
+        return serve_connection(proxy, metrics_only, settings, socket, admission).await;
     };
-    let handshake = tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
-    let handshake = handshake.inspect_err(|_| Limit::HandshakeSeconds.refuse(remote));
-    match handshake.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
-        Ok((socket, let_in)) => {
-            let speaking = serve_connection(proxy, metrics_only, serving, socket, admission);
-            run_until_revoked(let_in.as_ref(), speaking).await;
+
+    let handshake_result =
+        tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
+    if handshake_result.is_err() {
+        Limit::HandshakeSeconds.refuse(remote);
+    }
+    match handshake_result.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
+        Ok((socket, revocation_guard)) => {
+            let connection = serve_connection(proxy, metrics_only, settings, socket, admission);
+            run_until_revoked(revocation_guard.as_ref(), connection).await;
         }
         Err(error) => {
-            tracing::warn!("remote-addr" = %remote, %error, "rejected connection on client endpoint");
+            tracing::warn!(
+                "remote-addr" = %remote,
+                %error,
+                "rejected connection on client endpoint"
+            );
         }
     }
 }
@@ -178,51 +197,60 @@ async fn handshake(
 async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     proxy: Rc<Proxy>,
     metrics_only: bool,
-    serving: ConnectionSettings,
+    settings: ConnectionSettings,
     io: IO,
     admission: &Rc<Admission>,
 ) {
     let remote = admission.remote();
-    let of_calls = Rc::clone(admission);
+    let service_admission = Rc::clone(admission);
     let service = service_fn(move |request| {
         let proxy = Rc::clone(&proxy);
-        let admission = Rc::clone(&of_calls);
+        let admission = Rc::clone(&service_admission);
         // Boxed, because hyper moves the future of a call several times before it first runs.
         Box::pin(async move {
-            let (response, open) = match OpenRequest::begin(&admission, &request) {
-                Ok(open) => (proxy.handle(request, &admission, metrics_only).await, Some(open)),
+            let (response, open_request) = match OpenRequest::begin(&admission, &request) {
+                Ok(open_request) => (
+                    proxy.handle_request(request, &admission, metrics_only).await,
+                    Some(open_request),
+                ),
                 Err(status) => (refuse(&status.into(), None), None),
             };
-            Ok::<_, Infallible>(response.map(|body| Counted::new(body, open)))
+            Ok::<_, Infallible>(response.map(|body| Counted::new(body, open_request)))
         })
     });
+
     let header_timeout = Limit::HeaderSeconds.time();
-    let peeked = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
-    let peeked = peeked.inspect_err(|_| Limit::HeaderSeconds.refuse(remote));
-    let Ok(Ok((opening, io))) = peeked else { return };
-    let ended = match opening {
+    let peek_result = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
+    if peek_result.is_err() {
+        Limit::HeaderSeconds.refuse(remote);
+    }
+    let Ok(Ok((protocol, io))) = peek_result else { return };
+
+    let result = match protocol {
         Protocol::Closed => return,
         Protocol::Http2 => {
             let mut builder = http2::Builder::new(LocalExecutor);
-            limit_http2(&mut builder, admission.client().budget(), serving.max_concurrent_streams);
+            limit_http2(&mut builder, admission.client().budget(), settings.max_concurrent_streams);
             builder
                 .timer(TokioTimer::new())
-                .keep_alive_interval(serving.keepalive.interval)
-                .keep_alive_timeout(serving.keepalive.timeout);
+                .keep_alive_interval(settings.keepalive.interval)
+                .keep_alive_timeout(settings.keepalive.timeout);
             builder.serve_connection(TokioIo::new(io), service).await
         }
         Protocol::Http1 | Protocol::Tls => {
-            let run = async |mut connection: Pin<&mut Http1<_, _>>| {
+            let drive_connection = async |mut connection: Pin<&mut Http1<_, _>>| {
                 poll_fn(|cx| connection.poll_without_shutdown(cx)).await
             };
-            let (ended, mut io, _) = serve_http1(io, service, header_timeout, true, run).await;
+            let (result, mut io, _) =
+                serve_http1(io, service, header_timeout, true, drive_connection).await;
             // The client may have closed the connection already.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, io.shutdown()).await;
-            ended
+            result
         }
     };
+
     // Errors of a single connection only matter for debugging.
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "connection ended");
     }
 }

@@ -1,7 +1,6 @@
-//! Connections to the members of the cluster, and calls that go to the members in turn.
+//! Connections to the cluster's members, over which calls are distributed round-robin.
 
 use std::cell::{Cell, RefCell};
-use std::convert::identity;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -27,84 +26,94 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
-use crate::grpc::{Body, Refusal, framed, lost, messages, own_headers, read};
+use crate::grpc::{Body, ErrorTrailers, default_grpc_headers, frame_message, lost, messages, read};
 
-/// Timeout for connecting to a member, and for a call that waits for a connection (as for Go's
-/// client in etcd's proxy).
+/// Timeout for connecting to a member, and for a call that waits for a connection. The value
+/// matches etcd's proxy.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// First and longest pause before a member that did not answer is dialed again.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
-/// Flow control window of a connection. It has no effective limit, or a client that does not read
-/// its response would block all others.
+/// Initial delay of the exponential backoff between attempts to connect to a member.
+const REDIAL_DELAY_MIN: Duration = Duration::from_millis(100);
+const REDIAL_DELAY_MAX: Duration = Duration::from_secs(3);
+/// The connection's flow control window. It is effectively unlimited, because otherwise one client
+/// that does not read its response would block all others.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
-/// Time for which a call continues after its client has canceled it. Members slow down untrusted
-/// connections that reset many unprocessed calls, and all clients share the connection. The time is
-/// short, because a canceled lock request must not get the lock.
+/// How long a call continues after its client has canceled it. Members throttle untrusted
+/// connections that reset many unprocessed calls, and all clients share the connection. The delay
+/// is short, because a canceled lock request must not acquire the lock.
 const CANCEL_DELAY: Duration = Duration::from_millis(100);
-/// The same for small calls of the KV service, which end by themselves. A member that pauses for
-/// less than this time finds no resets behind such calls.
+/// Replaces [`CANCEL_DELAY`] for small `KV` calls, which always finish on their own. A member that
+/// stalls for less than this time does not find a burst of stream resets when it resumes.
 const KV_CANCEL_DELAY: Duration = Duration::from_secs(10);
-/// Maximum length of a request that gets [`KV_CANCEL_DELAY`]. No budget counts it any more.
+/// Maximum size of a request that qualifies for [`KV_CANCEL_DELAY`]. It is small, because a
+/// canceled request no longer counts against any memory budget.
 const CANCELED_KV_BYTES_MAX: usize = 8 << 10;
-/// Permits of the canceled calls that get [`KV_CANCEL_DELAY`].
+/// Limits how many canceled calls may use [`KV_CANCEL_DELAY`] concurrently.
 static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(RESET_CALLS_MAX / 8);
-/// Timeout for the proxy's own calls (as for a sync in clientv3).
-const OWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the proxy's own calls. The value matches clientv3's endpoint sync.
+const INTERNAL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections to all members, which reconnect by themselves.
+/// Connections to all members, which reconnect automatically.
+// RENAME Upstream=UpstreamCluster
 pub(crate) struct Upstream {
     options: Options,
-    /// Whether members are pinged also without calls in progress; `None` never pings.
-    pings: Option<bool>,
+    /// `None` disables keepalive pings; `Some(true)` pings idle connections too.
+    keepalive_pings: Option<bool>,
     members: RefCell<Vec<Rc<UpstreamMember>>>,
-    next: Cell<usize>,
-    /// Holds the memory of replies, until they are copied for their clients.
+    next_index: Cell<usize>,
+    /// Accounts for the memory of responses until they have been copied for their clients.
     admission: Rc<Admission>,
 }
 
 struct UpstreamMember {
     endpoint: String,
     dialer: Dialer,
-    link: RefCell<Connection>,
-    /// Notified when the state of the link changes.
-    changed: Rc<Notify>,
+    state: RefCell<ConnectionState>,
+    /// Notified when the connection state of any member changes. All members share it.
+    state_changed: Rc<Notify>,
     task: RefCell<Option<AbortHandle>>,
 }
 
 /// A member and its connection.
 type SelectedMember = (Rc<UpstreamMember>, SendRequest<Body>);
 
-enum Connection {
-    Dialling,
-    Up(SendRequest<Body>),
-    /// The last connection failed, for this reason.
+enum ConnectionState {
+    Dialing,
+    Connected(SendRequest<Body>),
+    /// The last connection attempt failed with this error message.
     Failed(String),
 }
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        self.members.borrow().iter().for_each(|member| member.disconnect());
+        for member in self.members.borrow().iter() {
+            member.disconnect();
+        }
     }
 }
 
 impl Upstream {
-    /// Starts to connect to all of `endpoints`. With `pings`, the members are pinged as `options`
-    /// say; if the value is true, also without calls in progress.
+    /// Starts connecting to all `endpoints`. If `keepalive_pings` is set, members are pinged at
+    /// the interval in `options`; `Some(true)` pings idle connections too.
     ///
     /// # Errors
-    /// An endpoint or a certificate cannot be used.
+    /// Fails if an endpoint or a certificate is invalid.
     pub(crate) fn start(
         endpoints: &[String],
         options: Options,
-        pings: Option<bool>,
+        keepalive_pings: Option<bool>,
         budget: &Arc<Budget>,
     ) -> Result<Upstream, ConnectError> {
-        let members = RefCell::default();
-        let turn = Cell::new(0);
         let control = AdmissionControl::new(Arc::clone(budget), 1, Duration::ZERO);
         let admission = Rc::new(Admission::new(&Arc::new(control), ""));
         admission.mark_trusted();
-        let upstream = Upstream { options, pings, members, next: turn, admission };
+
+        let upstream = Upstream {
+            options,
+            keepalive_pings,
+            members: RefCell::default(),
+            next_index: Cell::new(0),
+            admission,
+        };
         upstream.set_endpoints(endpoints)?;
         Ok(upstream)
     }
@@ -114,12 +123,12 @@ impl Upstream {
         self.members.borrow().iter().map(|member| member.endpoint.clone()).collect()
     }
 
-    /// Returns a number that grows with every call.
+    /// Returns the index of the member to try next, to be taken modulo the number of members.
+    // RENAME next_number=next_member_index
     pub(crate) fn next_number(&self) -> usize {
-        self.next.get()
+        self.next_index.get()
     }
 
-    /// Returns the connection options.
     pub(crate) fn options(&self) -> &Options {
         &self.options
     }
@@ -127,85 +136,104 @@ impl Upstream {
     /// Connects to new endpoints, and drops the connections to removed ones.
     ///
     /// # Errors
-    /// An endpoint or a certificate cannot be used. Then nothing changes.
+    /// Fails without changing anything if an endpoint or a certificate is invalid.
     pub(crate) fn set_endpoints(&self, endpoints: &[String]) -> Result<(), ConnectError> {
         let mut members = Vec::new();
-        let changed = self.members.borrow().first().map(|member| Rc::clone(&member.changed));
-        let changed = changed.unwrap_or_default();
+        let state_changed = self
+            .members
+            .borrow()
+            .first()
+            .map(|member| Rc::clone(&member.state_changed))
+            .unwrap_or_default();
         for endpoint in endpoints {
-            let known = self.members.borrow().iter().find(|m| m.endpoint == *endpoint).cloned();
-            members.push(match known {
-                Some(known) => known,
+            let existing_member =
+                self.members.borrow().iter().find(|member| member.endpoint == *endpoint).cloned();
+            members.push(match existing_member {
+                Some(existing_member) => existing_member,
                 None => Rc::new(UpstreamMember {
                     endpoint: endpoint.clone(),
                     dialer: Dialer::new(endpoint, &self.options)?,
-                    link: RefCell::new(Connection::Dialling),
-                    changed: Rc::clone(&changed),
+                    state: RefCell::new(ConnectionState::Dialing),
+                    state_changed: Rc::clone(&state_changed),
                     task: RefCell::default(),
                 }),
             });
         }
-        let window = stream_window(self.admission.client().budget());
+
+        let stream_window_bytes = stream_window(self.admission.client().budget());
         for member in &members {
             let mut task = member.task.borrow_mut();
-            let keeping =
-                || keep_connected(Rc::clone(member), self.options.clone(), (self.pings, window));
-            task.get_or_insert_with(|| spawn_local(keeping()).abort_handle());
+            if task.is_none() {
+                let connection_loop = keep_connected(
+                    Rc::clone(member),
+                    self.options.clone(),
+                    self.keepalive_pings,
+                    stream_window_bytes,
+                );
+                *task = Some(spawn_local(connection_loop).abort_handle());
+            }
         }
-        for old in self.members.replace(members) {
-            if !endpoints.contains(&old.endpoint) {
-                old.disconnect();
+
+        for old_member in self.members.replace(members) {
+            if !endpoints.contains(&old_member.endpoint) {
+                old_member.disconnect();
             }
         }
         Ok(())
     }
 
-    /// Returns a connection to the next member in turn. While no member is connected, waits for
-    /// those that are being dialed.
-    async fn next(&self) -> Result<SelectedMember, Status> {
-        let waiting = async {
+    /// Selects the next connected member in round-robin order. If none is connected, waits for
+    /// the connection attempts in progress.
+    async fn select_member(&self) -> Result<SelectedMember, Status> {
+        let wait_for_member = async {
             loop {
                 // Subscribe before the check, so that no change is missed.
-                let changed = self.members.borrow().first().map(|m| Rc::clone(&m.changed));
-                let changed = changed.as_ref().map(|changed| changed.notified());
-                match self.pick() {
-                    Ok(Some(found)) => return Ok(found),
+                let state_changed =
+                    self.members.borrow().first().map(|member| Rc::clone(&member.state_changed));
+                let notification = state_changed.as_ref().map(|notify| notify.notified());
+                match self.try_select_member() {
+                    Ok(Some(member)) => return Ok(member),
                     Ok(None) => {}
                     Err(status) => return Err(status),
                 }
-                match changed {
-                    Some(changed) => changed.await,
+                match notification {
+                    Some(notification) => notification.await,
                     None => return Err(Status::new(Code::Unavailable, "there are no endpoints")),
                 }
             }
         };
-        let timeout = tokio::time::timeout(DIAL_TIMEOUT, waiting).await;
-        let silent = |_| Err(Status::new(Code::Unavailable, "no member of the cluster responds"));
-        timeout.map_or_else(silent, identity)
+
+        tokio::time::timeout(DIAL_TIMEOUT, wait_for_member).await.unwrap_or_else(|_| {
+            Err(Status::new(Code::Unavailable, "no member of the cluster responds"))
+        })
     }
 
-    /// Returns the next connected member, or `None` while some are being dialed.
-    fn pick(&self) -> Result<Option<SelectedMember>, Status> {
+    /// Returns the next connected member. If there is none, returns `None` while a connection
+    /// attempt is in progress, and `Unavailable` otherwise.
+    fn try_select_member(&self) -> Result<Option<SelectedMember>, Status> {
         let members = self.members.borrow();
-        let mut why = String::new();
-        let mut is_dialling = false;
+        let mut last_error = String::new();
+        let mut is_dialing = false;
         for _ in 0..members.len() {
-            let turn = self.next.get() % members.len();
-            self.next.set(turn + 1);
-            match &*members[turn].link.borrow() {
-                Connection::Up(sender) if !sender.is_closed() => {
-                    return Ok(Some((Rc::clone(&members[turn]), sender.clone())));
+            let index = self.next_index.get() % members.len();
+            self.next_index.set(index + 1);
+            match &*members[index].state.borrow() {
+                ConnectionState::Connected(sender) if !sender.is_closed() => {
+                    return Ok(Some((Rc::clone(&members[index]), sender.clone())));
                 }
                 // The connection is closed, but the member's task has not noticed yet.
-                Connection::Up(_) | Connection::Dialling => is_dialling = true,
-                Connection::Failed(error) => why = format!("{}: {error}", members[turn].endpoint),
+                ConnectionState::Connected(_) | ConnectionState::Dialing => is_dialing = true,
+                ConnectionState::Failed(error) => {
+                    last_error = format!("{}: {error}", members[index].endpoint)
+                }
             }
         }
-        if is_dialling {
+
+        if is_dialing {
             return Ok(None);
         }
-        let text = format!("no member of the cluster responds; {why}");
-        Err(Status::new(Code::Unavailable, text))
+        let message = format!("no member of the cluster responds; {last_error}");
+        Err(Status::new(Code::Unavailable, message))
     }
 
     /// Sends a call to the first member that accepts it. The call is never sent to two members.
@@ -220,17 +248,19 @@ impl Upstream {
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.headers_mut() = headers;
+
         loop {
-            let (member, mut sender) = self.next().await?;
-            *request.uri_mut() =
-                uri(&member.dialer, path).map_err(|e| Status::internal(e.to_string()))?;
-            let answering = Box::pin(sender.try_send_request(request));
-            let call = PendingCall { response: Some(answering), is_small_kv };
+            let (member, mut sender) = self.select_member().await?;
+            *request.uri_mut() = request_uri(&member.dialer, path)
+                .map_err(|error| Status::internal(error.to_string()))?;
+
+            let response_future = Box::pin(sender.try_send_request(request));
+            let call = PendingCall { response: Some(response_future), is_small_kv };
             match call.await {
                 Ok(response) => return Ok(response),
                 Err(mut error) => match error.take_message() {
-                    // The request was not sent, so another member may get it.
-                    Some(unsent) => request = unsent,
+                    // The request was never sent, so it is safe to try another member.
+                    Some(unsent_request) => request = unsent_request,
                     None => return Err(lost(&error.into_error())),
                 },
             }
@@ -238,92 +268,99 @@ impl Upstream {
         }
     }
 
-    async fn one_message(&self, response: Response<Incoming>) -> Result<Bytes, CallError> {
+    async fn read_unary_response(&self, response: Response<Incoming>) -> Result<Bytes, CallError> {
         if response.headers().contains_key("grpc-status") {
-            return Err(CallError::Refused(refusal(response.headers())));
+            return Err(CallError::Rejected(extract_trailers(response.headers())));
         }
-        let form = (Encoding::Identity, self.options.receive_bytes_max);
+
         let mut messages = messages(
             response.into_body(),
-            form,
+            Encoding::Identity,
+            self.options.receive_bytes_max,
             MessageReservation::for_responses(&self.admission),
         );
-        let mut answer = None;
-        while let Some(message) = messages.next().await.map_err(CallError::Lost)? {
-            answer = Some(message);
+        let mut last_message = None;
+        while let Some(message) = messages.next().await.map_err(CallError::Transport)? {
+            last_message = Some(message);
         }
+
         let trailers = messages.trailers().unwrap_or_default();
-        match answer {
-            Some(answer) if trailers.get("grpc-status").is_some_and(|code| code == "0") => {
-                Ok(answer)
+        match last_message {
+            Some(last_message) if trailers.get("grpc-status").is_some_and(|code| code == "0") => {
+                Ok(last_message)
             }
-            _ => Err(CallError::Refused(refusal(&trailers))),
+            _ => Err(CallError::Rejected(extract_trailers(&trailers))),
         }
     }
 
-    /// Sends a call of the proxy itself, without a client's token.
+    /// Sends a unary call on the proxy's own behalf, without a client's token.
     ///
     /// # Errors
-    /// The cluster refuses the call, or does not reply in time.
-    pub(crate) async fn request<A: Message + Default>(
+    /// Fails if the cluster rejects the call or does not respond in time.
+    // RENAME request=send_internal_request
+    pub(crate) async fn request<R: Message + Default>(
         &self,
         rpc: Rpc,
         request: &impl Message,
-    ) -> Result<A, Refusal> {
+    ) -> Result<R, ErrorTrailers> {
         let request = request.encode_to_vec().into();
-        let headers = own_headers();
-        let asking = self.unary(rpc.method().path, &headers, &request, false);
-        let answer = tokio::time::timeout(OWN_TIMEOUT, asking).await;
-        read(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded().into()))?)
+        let headers = default_grpc_headers();
+        let call = self.unary(rpc.method().path, &headers, &request, false);
+        let result = tokio::time::timeout(INTERNAL_CALL_TIMEOUT, call).await;
+        read(result.unwrap_or_else(|_| Err(Status::deadline_exceeded().into()))?)
     }
 
-    /// Sends a call with one message and one reply. If the call is repeatable and the member's
-    /// connection breaks, the next member gets it.
+    /// Sends a unary call. If `is_retryable` is set and the connection breaks, the call is retried
+    /// on the next member.
     ///
     /// # Errors
-    /// The cluster refuses the call.
+    /// Fails if the message is too large, the cluster rejects it, or no member is reachable.
+    // RENAME unary=send_unary
     pub(crate) async fn unary(
         &self,
         path: &str,
         headers: &HeaderMap,
         message: &Bytes,
-        may_repeat: bool,
-    ) -> Result<Bytes, Refusal> {
-        let mut left = if may_repeat { self.members.borrow().len() } else { 0 };
-        let max = self.options.send_bytes_max;
-        if message.len() > max {
-            let text =
-                format!("trying to send message larger than max ({} vs. {max})", message.len());
-            return Err(Status::new(Code::ResourceExhausted, text).into());
+        is_retryable: bool,
+    ) -> Result<Bytes, ErrorTrailers> {
+        let mut remaining_retries = if is_retryable { self.members.borrow().len() } else { 0 };
+        let bytes_max = self.options.send_bytes_max;
+        if message.len() > bytes_max {
+            let reason = format!(
+                "trying to send message larger than max ({} vs. {bytes_max})",
+                message.len()
+            );
+            return Err(Status::new(Code::ResourceExhausted, reason).into());
         }
+
         loop {
-            let body = Body::Whole(Some(framed(&[message])), None);
-            let refused = match self.send(path, headers.clone(), body).await {
-                Ok(response) => match self.one_message(response).await {
-                    Err(CallError::Lost(status)) => status,
-                    Err(CallError::Refused(refusal)) => return Err(refusal),
+            let body = Body::Whole(Some(frame_message(&[message])), None);
+            let transport_error = match self.send(path, headers.clone(), body).await {
+                Ok(response) => match self.read_unary_response(response).await {
+                    Err(CallError::Transport(status)) => status,
+                    Err(CallError::Rejected(trailers)) => return Err(trailers),
                     Ok(message) => return Ok(message),
                 },
                 Err(status) => status,
             };
-            if left == 0 || refused.code != Code::Unavailable {
-                return Err(refused.into());
+            if remaining_retries == 0 || transport_error.code != Code::Unavailable {
+                return Err(transport_error.into());
             }
-            left -= 1;
+            remaining_retries -= 1;
         }
     }
 }
 
-/// Reason why a call failed.
+/// Distinguishes a response that could not be read from an error that the member returned.
 enum CallError {
-    Lost(Status),
-    Refused(Refusal),
+    Transport(Status),
+    Rejected(ErrorTrailers),
 }
 
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Incoming>, Unsent>>>>;
-type Unsent = TrySendError<Request<Body>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Incoming>, SendError>>>>;
+type SendError = TrySendError<Request<Body>>;
 
-/// Call without a reply yet. If it is dropped, the call continues for [`CANCEL_DELAY`].
+/// A call that awaits its response. If dropped, the call continues for [`CANCEL_DELAY`].
 struct PendingCall {
     response: Option<ResponseFuture>,
     /// Whether the call may continue for [`KV_CANCEL_DELAY`] instead.
@@ -331,55 +368,58 @@ struct PendingCall {
 }
 
 impl Future for PendingCall {
-    type Output = Result<Response<Incoming>, Unsent>;
+    type Output = Result<Response<Incoming>, SendError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(answering) = &mut self.response else { return Poll::Pending };
-        let answer = answering.as_mut().poll(cx);
-        if answer.is_ready() {
+        let Some(response_future) = &mut self.response else { return Poll::Pending };
+        let poll = response_future.as_mut().poll(cx);
+        if poll.is_ready() {
             self.response = None;
         }
-        answer
+        poll
     }
 }
 
 impl Drop for PendingCall {
     fn drop(&mut self) {
-        if let Some(answering) = self.response.take() {
+        if let Some(response_future) = self.response.take() {
             let permit = CANCELED_KV_CALLS.try_acquire().ok().filter(|_| self.is_small_kv);
             let delay = if permit.is_some() { KV_CANCEL_DELAY } else { CANCEL_DELAY };
             spawn_local(async move {
-                // The client is gone, so the reply is dropped.
-                let _ = tokio::time::timeout(delay, answering).await;
+                // The client is gone, so the response is discarded.
+                let _ = tokio::time::timeout(delay, response_future).await;
                 drop(permit);
             });
         }
     }
 }
 
-/// Returns the gRPC headers of a failed call, for the client.
-pub(crate) fn refusal(headers: &HeaderMap) -> Refusal {
-    let named = |name: &http::HeaderName| name.as_str().starts_with("grpc-");
-    let kept = headers.iter().filter(|(name, _)| named(name));
-    let mut kept: HeaderMap = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
-    if !kept.contains_key("grpc-status") {
-        let text = "the member ended the call without a status";
-        kept.extend(mainstay_grpc::trailers(&Err(Status::internal(text))));
+/// Extracts the `grpc-*` headers of a finished call, to be forwarded to the client.
+pub(crate) fn extract_trailers(headers: &HeaderMap) -> ErrorTrailers {
+    let mut trailers: HeaderMap = headers
+        .iter()
+        .filter(|(name, _)| name.as_str().starts_with("grpc-"))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    if !trailers.contains_key("grpc-status") {
+        let message = "the member ended the call without a status";
+        trailers.extend(mainstay_grpc::trailers(&Err(Status::internal(message))));
     }
-    Refusal(kept)
+    ErrorTrailers(trailers)
 }
 
 impl UpstreamMember {
-    fn set(&self, link: Connection) {
-        *self.link.borrow_mut() = link;
-        self.changed.notify_waiters();
+    // RENAME set=set_state
+    fn set(&self, state: ConnectionState) {
+        *self.state.borrow_mut() = state;
+        self.state_changed.notify_waiters();
     }
 
     fn disconnect(&self) {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.set(Connection::Failed("the endpoint is no longer used".to_owned()));
+        self.set(ConnectionState::Failed("the endpoint is no longer used".to_owned()));
     }
 }
 
@@ -387,42 +427,46 @@ impl UpstreamMember {
 async fn keep_connected(
     member: Rc<UpstreamMember>,
     options: Options,
-    (pings, window): (Option<bool>, u32),
+    keepalive_pings: Option<bool>,
+    stream_window_bytes: u32,
 ) {
-    let mut pause = RETRY.0;
+    let mut redial_delay = REDIAL_DELAY_MIN;
     loop {
-        let begun = Instant::now();
-        let mut was_there = false;
-        let error = match connect(&member.dialer, &options, pings, window).await {
-            Ok((sender, connection)) => {
-                member.set(Connection::Up(sender));
-                let ended = connection.await;
-                was_there = begun.elapsed() > RETRY.1;
-                let error =
-                    ended.err().map_or("the connection was closed".to_owned(), |e| e.to_string());
-                let endpoint = &member.endpoint;
-                tracing::warn!(endpoint, error, "lost the connection to a member");
-                error
-            }
-            Err(error) => {
-                let error = error.to_string();
-                tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
-                error
-            }
-        };
-        // Redial at once after a connection that worked for a while.
-        if was_there {
-            pause = RETRY.0;
-            member.set(Connection::Dialling);
+        let started_at = Instant::now();
+        let mut was_stable = false;
+        let error =
+            match connect(&member.dialer, &options, keepalive_pings, stream_window_bytes).await {
+                Ok((sender, connection)) => {
+                    member.set(ConnectionState::Connected(sender));
+                    let result = connection.await;
+                    was_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
+                    let error = result
+                        .err()
+                        .map_or("the connection was closed".to_owned(), |error| error.to_string());
+                    let endpoint = &member.endpoint;
+                    tracing::warn!(endpoint, error, "lost the connection to a member");
+                    error
+                }
+                Err(error) => {
+                    let error = error.to_string();
+                    tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
+                    error
+                }
+            };
+
+        // Redial immediately if the connection had been working for a while.
+        if was_stable {
+            redial_delay = REDIAL_DELAY_MIN;
+            member.set(ConnectionState::Dialing);
         } else {
-            member.set(Connection::Failed(error));
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY.1);
+            member.set(ConnectionState::Failed(error));
+            tokio::time::sleep(redial_delay).await;
+            redial_delay = (redial_delay * 2).min(REDIAL_DELAY_MAX);
         }
     }
 }
 
-/// Reason why a connection to a member did not come up.
+/// Why a connection to a member could not be established.
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error(transparent)]
@@ -438,18 +482,17 @@ enum DialError {
     Timeout,
 }
 
-/// Task that drives a connection.
-type Running = Pin<Box<dyn Future<Output = hyper::Result<()>>>>;
-type Connected = (SendRequest<Body>, Running);
+/// A future that drives an HTTP/2 connection until it closes.
+type ConnectionFuture = Pin<Box<dyn Future<Output = hyper::Result<()>>>>;
 
 async fn connect(
     dialer: &Dialer,
     options: &Options,
-    pings: Option<bool>,
-    window: u32,
-) -> Result<Connected, DialError> {
+    keepalive_pings: Option<bool>,
+    stream_window_bytes: u32,
+) -> Result<(SendRequest<Body>, ConnectionFuture), DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
-    let connecting = async {
+    let connect_and_probe = async {
         let socket = dialer.dial(deadline).await?;
         let mut builder = http2::Builder::new(LocalExecutor);
         builder
@@ -457,36 +500,36 @@ async fn connect(
             // Clients that cancel calls must not end the connection for others.
             .max_local_error_reset_streams(None)
             .max_concurrent_reset_streams(RESET_CALLS_MAX / 2)
-            .initial_stream_window_size(window)
+            .initial_stream_window_size(stream_window_bytes)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .keep_alive_interval(pings.map(|_| options.keepalive_time))
+            .keep_alive_interval(keepalive_pings.map(|_| options.keepalive_time))
             .keep_alive_timeout(options.keepalive_timeout)
-            .keep_alive_while_idle(pings.unwrap_or(false));
-        let handshake = builder.handshake(TokioIo::new(socket)).await;
-        let (mut sender, connection) = handshake?;
-        // Test the connection with a call, because the system also accepts connections for a frozen
-        // process. Any reply will do.
-        let mut request = Request::new(Body::Whole(Some(framed(&[])), None));
+            .keep_alive_while_idle(keepalive_pings.unwrap_or(false));
+        let (mut sender, connection) = builder.handshake(TokioIo::new(socket)).await?;
+
+        // Probe the connection with a call, because the kernel accepts connections even for a
+        // frozen process. Any response counts as success.
+        let mut request = Request::new(Body::Whole(Some(frame_message(&[])), None));
         *request.method_mut() = http::Method::POST;
-        *request.headers_mut() = own_headers();
-        *request.uri_mut() = uri(dialer, Rpc::HealthCheck.method().path)?;
+        *request.headers_mut() = default_grpc_headers();
+        *request.uri_mut() = request_uri(dialer, Rpc::HealthCheck.method().path)?;
+
         let mut connection = Box::pin(connection);
         tokio::select! {
-            ended = &mut connection => {
-                return Err(ended.err().map_or(DialError::Closed, DialError::Http2));
+            result = &mut connection => {
+                return Err(result.err().map_or(DialError::Closed, DialError::Http2));
             }
-            answered = sender.send_request(request) => answered?,
+            response = sender.send_request(request) => response?,
         };
-        Ok((sender, connection as Running))
+        Ok((sender, connection as ConnectionFuture))
     };
-    let connected = tokio::time::timeout_at(deadline, connecting).await;
-    connected.unwrap_or(Err(DialError::Timeout))
+
+    tokio::time::timeout_at(deadline, connect_and_probe).await.unwrap_or(Err(DialError::Timeout))
 }
 
-fn uri(dialer: &Dialer, path: &str) -> Result<Uri, http::Error> {
+fn request_uri(dialer: &Dialer, path: &str) -> Result<Uri, http::Error> {
     let (scheme, authority) = dialer.origin();
-    let uri = Uri::builder().scheme(scheme).authority(authority).path_and_query(path);
-    uri.build()
+    Uri::builder().scheme(scheme).authority(authority).path_and_query(path).build()
 }
 
 /// Executor that runs hyper's tasks on the current thread.
@@ -495,8 +538,7 @@ pub(crate) struct LocalExecutor;
 
 impl<F: Future + 'static> Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
-        // Box the future first: a request's may be as large as a connection's, and is moved several
-        // times.
+        // Box the future first, because it can be large and spawning moves it several times.
         let future = Box::pin(future);
         spawn_local(async move {
             future.await;

@@ -1,12 +1,12 @@
-//! Watch streams: many streams of clients share few streams to the cluster.
+//! Multiplexes the watch streams of many clients onto a few streams to the cluster.
 //!
-//! Clients with equal tokens share an upstream stream, a [`UpstreamStream`]. On it, equal watches
-//! share an upstream watch (see [`coalesce`]). A broken stream resumes where it ended, and clients
-//! do not notice. A client that reads too slowly is detached until it has caught up.
+//! Clients with the same token share an [`UpstreamStream`], on which identical watches share one
+//! upstream watch (see [`coalesce`]). A broken stream resumes where it left off, without clients
+//! noticing. A client that reads too slowly is detached until its outbox has drained.
 //!
-//! A client that requests progress (as Kubernetes does) gets a stream of its own. The cluster's
-//! reply applies to the whole stream, which therefore must not have other clients' watchers.
-//! (etcd's proxy does not reply.)
+//! A client that requests progress (as Kubernetes does) gets a dedicated stream. The progress
+//! response applies to the whole stream, which therefore must not carry other clients' watchers.
+//! etcd's proxy does not respond to progress requests at all.
 
 mod coalesce;
 
@@ -26,300 +26,331 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use crate::grpc::{Body, Messages, Refusal, framed, framed_before, messages, read};
-use crate::metrics::Metrics;
+use crate::grpc::{
+    Body, ErrorTrailers, Messages, frame_message, frame_message_head, messages, read,
+};
+use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
-use crate::outbox::{Outbox, Reader};
-use crate::upstream::{Upstream, refusal};
-use coalesce::{ClientId, NO_WATCH, Output, WatchCoalescer, Watchers};
+use crate::outbox::{Outbox, OutboxReader};
+use crate::upstream::{Upstream, extract_trailers};
+use coalesce::{ClientId, ClientWatchers, INVALID_WATCH_ID, Output, WatchCoalescer};
 
-/// Pause before a broken upstream stream is reopened.
-const RETRY: Duration = Duration::from_millis(100);
-/// Timeout for a member with a leader, for clients that require one.
+/// Delay before a broken upstream stream is reopened.
+const REOPEN_DELAY: Duration = Duration::from_millis(100);
+/// How long to keep retrying before clients that require a leader get a `NO_LEADER` error.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which progress is requested until the cluster replies. The cluster does not reply
-/// while a watch of the stream still reads past events.
-const PROGRESS_EVERY: Duration = Duration::from_millis(100);
-/// Longer events are not copied for each client.
-const SHARED_BYTES: usize = 4 << 10;
-/// Maximum bytes of a client's request: two keys of maximum length, and a margin. If a member
-/// refused a longer one, all watches of the shared stream would end.
+/// Interval at which a progress request is repeated until the cluster responds. The cluster
+/// ignores the request while any watch on the stream is unsynced.
+const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Encoded events of at least this size are shared between clients instead of being copied.
+const ZERO_COPY_BYTES_MIN: usize = 4 << 10;
+/// Maximum size of a client's request: two keys of maximum length, plus a margin. If a member
+/// rejected a larger request, all watches on the shared stream would fail.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
-/// Headers of a client's call that are passed on to the cluster.
+/// The request headers that are forwarded to the cluster.
 const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
-/// All watch streams.
+/// Handles the `Watch` service, and owns all watch streams to the cluster.
+// RENAME Watches=WatchProxy
 pub(crate) struct Watches {
     upstream: Rc<Upstream>,
     namespace: Namespace,
-    counts: Rc<Metrics>,
+    metrics: Rc<ProxyMetrics>,
     upstream_streams: RefCell<BTreeMap<StreamKey, Rc<UpstreamStream>>>,
-    last_client: Cell<ClientId>,
-    /// Bytes that wait for all clients.
-    waiting_bytes: Rc<Cell<usize>>,
+    last_client_id: Cell<ClientId>,
+    /// Total bytes queued in the outboxes of all clients.
+    queued_bytes: Rc<Cell<usize>>,
 }
 
-/// Clients with equal keys may share an upstream stream.
+/// Identifies an upstream stream. Clients with the same `StreamKey` share the stream.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamKey {
-    /// Values of the headers [`FORWARDED_HEADERS`].
+    /// The values of [`FORWARDED_HEADERS`], in the same order.
     headers: [Option<Bytes>; 3],
     /// The stream's only client, if the stream is not shared.
-    only_client: Option<ClientId>,
+    dedicated_client: Option<ClientId>,
 }
 
 impl StreamKey {
-    fn of(headers: &HeaderMap) -> StreamKey {
-        let value = |name| headers.get(name).map(|v| Bytes::copy_from_slice(v.as_bytes()));
-        StreamKey { headers: FORWARDED_HEADERS.map(value), only_client: None }
+    fn from_headers(headers: &HeaderMap) -> StreamKey {
+        let copy_header =
+            |name| headers.get(name).map(|value| Bytes::copy_from_slice(value.as_bytes()));
+        StreamKey { headers: FORWARDED_HEADERS.map(copy_header), dedicated_client: None }
     }
 
     fn headers(&self) -> HeaderMap {
-        let mut headers = crate::grpc::own_headers();
+        let mut headers = crate::grpc::default_grpc_headers();
         for (name, value) in FORWARDED_HEADERS.into_iter().zip(&self.headers) {
             // The bytes come from a valid header value, so this always succeeds.
-            if let Some(Ok(value)) = value.as_ref().map(|v| http::HeaderValue::from_bytes(v)) {
+            if let Some(Ok(value)) =
+                value.as_ref().map(|value| http::HeaderValue::from_bytes(value))
+            {
                 headers.insert(name, value);
             }
         }
         headers
     }
 
-    fn wants_leader(&self) -> bool {
-        self.headers[2].as_ref().is_some_and(|value| value == "true")
+    fn requires_leader(&self) -> bool {
+        let [_token, _authorization, has_leader] = &self.headers;
+        has_leader.as_ref().is_some_and(|value| value == "true")
     }
 }
 
-/// Stream to the cluster, and its clients.
+/// A watch stream to the cluster, and the clients that it serves.
 struct UpstreamStream {
     key: StreamKey,
     coalescer: RefCell<WatchCoalescer>,
-    /// Queue of requests to the cluster. Each new stream has a new one.
+    /// The queue of requests to the cluster, which is replaced when the stream is reopened.
     requests: RefCell<Rc<Outbox>>,
     clients: RefCell<BTreeMap<ClientId, Rc<Outbox>>>,
     /// Detached watchers of clients that read too slowly.
-    detached: RefCell<BTreeMap<ClientId, Watchers>>,
+    detached_watchers: RefCell<BTreeMap<ClientId, ClientWatchers>>,
     /// Notified when the last client has left.
     no_clients: Notify,
     /// Notified when the stream must be reopened.
-    reopen: Notify,
-    /// Whether the client still waits for a reply to its progress request.
-    progress_pending: Cell<bool>,
+    reopen_requested: Notify,
+    /// Whether the client is still waiting for the response to its progress request.
+    is_progress_pending: Cell<bool>,
 }
 
 impl Watches {
     pub(crate) fn new(
         upstream: Rc<Upstream>,
         namespace: Namespace,
-        counts: Rc<Metrics>,
+        metrics: Rc<ProxyMetrics>,
     ) -> Rc<Watches> {
-        let (upstream_streams, last_client, waiting) = Default::default();
         Rc::new(Watches {
             upstream,
             namespace,
-            counts,
-            upstream_streams,
-            last_client,
-            waiting_bytes: waiting,
+            metrics,
+            upstream_streams: RefCell::default(),
+            last_client_id: Cell::new(0),
+            queued_bytes: Rc::default(),
         })
     }
 
-    /// Serves a client's stream: reads its `requests`, and puts the responses into the outbox.
+    /// Spawns a task that serves a client's `requests`, and returns the outbox for its responses.
     pub(crate) fn serve(self: &Rc<Self>, headers: &HeaderMap, requests: Messages) -> Rc<Outbox> {
         let outbox = self.new_outbox();
-        let client = self.last_client.get() + 1;
-        self.last_client.set(client);
-        let upstream_stream = self.upstream_stream(StreamKey::of(headers));
+        let client = self.last_client_id.get() + 1;
+        self.last_client_id.set(client);
+
+        let upstream_stream = self.upstream_stream(StreamKey::from_headers(headers));
         let subscriber = Subscriber {
             watches: Rc::clone(self),
             upstream_stream,
             client,
             outbox: Rc::clone(&outbox),
         };
-        subscriber.subscribe(Watchers::default());
+        subscriber.subscribe(ClientWatchers::default());
         spawn_local(subscriber.serve_client(requests));
         outbox
     }
 
     /// Returns a queue for messages to a client, within the limit that all clients share.
     pub(crate) fn new_outbox(&self) -> Rc<Outbox> {
-        Rc::new(Outbox::sharing(&self.waiting_bytes))
+        Rc::new(Outbox::sharing(&self.queued_bytes))
     }
 
     /// Returns the upstream stream for this key, and opens one if there is none.
+    // RENAME upstream_stream=get_or_open_stream
     fn upstream_stream(self: &Rc<Self>, key: StreamKey) -> Rc<UpstreamStream> {
         if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
             return Rc::clone(upstream_stream);
         }
+
         let upstream_stream = Rc::new(UpstreamStream {
             key: key.clone(),
             coalescer: RefCell::default(),
             requests: RefCell::default(),
             clients: RefCell::default(),
-            detached: RefCell::default(),
+            detached_watchers: RefCell::default(),
             no_clients: Notify::new(),
-            reopen: Notify::new(),
-            progress_pending: Cell::new(false),
+            reopen_requested: Notify::new(),
+            is_progress_pending: Cell::new(false),
         });
         self.upstream_streams.borrow_mut().insert(key, Rc::clone(&upstream_stream));
-        spawn_local(Rc::clone(self).run(Rc::clone(&upstream_stream)));
+        spawn_local(Rc::clone(self).keep_stream_open(Rc::clone(&upstream_stream)));
         upstream_stream
     }
 
     /// Keeps an upstream stream open as long as it has clients.
-    async fn run(self: Rc<Self>, upstream_stream: Rc<UpstreamStream>) {
-        // Time since which no stream has received a response.
-        let mut lost: Option<Instant> = None;
+    async fn keep_stream_open(self: Rc<Self>, upstream_stream: Rc<UpstreamStream>) {
+        // When the current series of failures began. Any response resets it.
+        let mut first_failure_at: Option<Instant> = None;
         while !upstream_stream.clients.borrow().is_empty() {
             let has_response = Cell::new(false);
-            let Some(ended) = self.run_stream(&upstream_stream, &has_response).await else {
+            let Some(trailers) = self.run_stream(&upstream_stream, &has_response).await else {
                 continue;
             };
+
             if has_response.get() {
-                lost = None;
+                first_failure_at = None;
             }
-            let since = *lost.get_or_insert_with(Instant::now);
-            let status = ended.status();
-            let is_over = upstream_stream.key.wants_leader() && since.elapsed() >= LEADER_TIMEOUT;
-            if is_final(&status) || is_over {
-                let refusal = if is_over { errors::NO_LEADER.status().into() } else { ended };
-                upstream_stream
-                    .clients
-                    .borrow()
-                    .values()
-                    .for_each(|outbox| outbox.end(refusal.0.clone()));
+            let outage_start = *first_failure_at.get_or_insert_with(Instant::now);
+            let status = trailers.status();
+            let has_timed_out =
+                upstream_stream.key.requires_leader() && outage_start.elapsed() >= LEADER_TIMEOUT;
+            if is_fatal_status(&status) || has_timed_out {
+                let trailers =
+                    if has_timed_out { errors::NO_LEADER.status().into() } else { trailers };
+                for outbox in upstream_stream.clients.borrow().values() {
+                    outbox.end(trailers.0.clone());
+                }
                 break;
             }
+
             tracing::debug!(error = %status, "restarting a watch stream");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(REOPEN_DELAY).await;
         }
+
         // There is no await point since the check for clients, so none can have been added.
         self.upstream_streams.borrow_mut().remove(&upstream_stream.key);
     }
 
-    /// Runs one stream until it ends. Returns the cluster's status, or `None` when the stream must
-    /// be reopened or is no longer needed.
+    /// Opens one stream and runs it until it closes. Returns its trailers, or `None` if the stream
+    /// must be reopened or is no longer needed.
     async fn run_stream(
         &self,
         upstream_stream: &UpstreamStream,
         has_response: &Cell<bool>,
-    ) -> Option<Refusal> {
-        let asks = Rc::<Outbox>::default();
-        *upstream_stream.requests.borrow_mut() = Rc::clone(&asks);
-        let body = Body::Requests(Reader::new(&asks));
+    ) -> Option<ErrorTrailers> {
+        let upstream_requests = Rc::<Outbox>::default();
+        *upstream_stream.requests.borrow_mut() = Rc::clone(&upstream_requests);
+        let body = Body::Requests(OutboxReader::new(&upstream_requests));
         self.with_coalescer(upstream_stream, WatchCoalescer::resume_watches);
+
         let path = Rpc::Watch.method().path;
-        let sending = async {
+        let receive_responses = async {
             let response = self.upstream.send(path, upstream_stream.key.headers(), body).await?;
             if response.headers().contains_key("grpc-status") {
-                return Ok(refusal(response.headers()));
+                return Ok(extract_trailers(response.headers()));
             }
+
             let bytes_max = self.upstream.options().receive_bytes_max;
             let mut messages =
-                messages(response.into_body(), (Encoding::Identity, bytes_max), Default::default());
+                messages(response.into_body(), Encoding::Identity, bytes_max, Default::default());
             while let Some(message) = messages.next().await? {
                 has_response.set(true);
                 let mut response: pb::WatchResponse = read(message)?;
-                let kvs = response.events.iter_mut();
-                let kvs = kvs.flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
+                let kvs = response
+                    .events
+                    .iter_mut()
+                    .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
                 self.namespace.strip(kvs);
                 self.with_coalescer(upstream_stream, |coalescer| {
                     coalescer.handle_response(response)
                 });
             }
-            Ok(refusal(&messages.trailers().unwrap_or_default()))
+            Ok(extract_trailers(&messages.trailers().unwrap_or_default()))
         };
-        let reminding = async {
+
+        let repeat_progress = async {
             loop {
-                tokio::time::sleep(PROGRESS_EVERY).await;
-                if upstream_stream.progress_pending.get() {
-                    self.with_coalescer(upstream_stream, WatchCoalescer::ask_progress);
+                tokio::time::sleep(PROGRESS_RETRY_INTERVAL).await;
+                if upstream_stream.is_progress_pending.get() {
+                    self.with_coalescer(upstream_stream, WatchCoalescer::request_progress);
                 }
             }
         };
-        let ended = tokio::select! {
-            // Biased: once one of the first two is notified, later responses must not be delivered.
+
+        let trailers = tokio::select! {
+            // Once the stream is unused or due to be reopened, deliver no further responses.
             biased;
             () = upstream_stream.no_clients.notified() => None,
-            () = upstream_stream.reopen.notified() => None,
-            ended = sending => Some(ended.unwrap_or_else(|refusal: Refusal| refusal)),
-            () = reminding, if upstream_stream.key.only_client.is_some() => None,
+            () = upstream_stream.reopen_requested.notified() => None,
+            result = receive_responses => Some(result.unwrap_or_else(|error: ErrorTrailers| error)),
+            () = repeat_progress, if upstream_stream.key.dedicated_client.is_some() => None,
         };
-        // HTTP/2 closes a stream when both sides have ended it. A member that waits for its
-        // responses to be read does not notice the end before that.
-        asks.abort();
-        ended
+
+        // HTTP/2 closes a stream only when both sides have finished. A member that is waiting
+        // for its responses to be read would not notice otherwise, so close the request side.
+        upstream_requests.abort();
+        trailers
     }
 
-    /// Runs `decide` on the stream's relay, and sends the resulting messages to the cluster and the
-    /// clients.
+    /// Runs `update` on the stream's coalescer, and sends the resulting messages to the cluster
+    /// and the clients.
     fn with_coalescer<T>(
         &self,
         upstream_stream: &UpstreamStream,
-        decide: impl FnOnce(&mut WatchCoalescer) -> T,
+        update: impl FnOnce(&mut WatchCoalescer) -> T,
     ) -> T {
         let mut coalescer = upstream_stream.coalescer.borrow_mut();
-        let before = coalescer.counts();
-        let result = decide(&mut coalescer);
-        let (asks, clients, mut sent) =
-            (upstream_stream.requests.borrow(), upstream_stream.clients.borrow(), 0);
+        let counts_before = coalescer.counts();
+        let result = update(&mut coalescer);
+
+        let upstream_requests = upstream_stream.requests.borrow();
+        let clients = upstream_stream.clients.borrow();
+        let mut event_responses = 0;
+        // Detaching a slow client can produce more output, so repeat until there is none.
         loop {
-            let out = coalescer.take_output();
-            if out.is_empty() {
+            let outputs = coalescer.take_output();
+            if outputs.is_empty() {
                 break;
             }
-            let mut behind = Vec::new();
-            for out in out {
-                match out {
-                    Output::RequestUpstream(ask) => asks.push(framed(&[&ask.encode_to_vec()])),
-                    Output::Respond(client, refusal) => {
+
+            let mut slow_clients = Vec::new();
+            for output in outputs {
+                match output {
+                    Output::RequestUpstream(request) => {
+                        upstream_requests.push(frame_message(&[&request.encode_to_vec()]))
+                    }
+                    Output::Respond(client, response) => {
                         let Some(outbox) = clients.get(&client) else { continue };
-                        sent += u64::from(!refusal.events.is_empty());
-                        let head = refusal.head.encode_to_vec();
-                        if refusal.events.len() < SHARED_BYTES {
-                            outbox.push(framed(&[&head, &refusal.events]));
+                        event_responses += u64::from(!response.events.is_empty());
+                        let head = response.head.encode_to_vec();
+                        if response.events.len() < ZERO_COPY_BYTES_MIN {
+                            outbox.push(frame_message(&[&head, &response.events]));
                         } else {
-                            outbox.push(framed_before(&head, refusal.events.len()));
-                            outbox.push(refusal.events);
+                            outbox.push(frame_message_head(&head, response.events.len()));
+                            outbox.push(response.events);
                         }
-                        if refusal.head.created {
+
+                        if response.head.created {
+                            // The client's next request may be waiting for this response.
                             outbox.wake_writers();
-                        } else if refusal.head.watch_id == NO_WATCH {
-                            upstream_stream.progress_pending.set(false);
+                        } else if response.head.watch_id == INVALID_WATCH_ID {
+                            upstream_stream.is_progress_pending.set(false);
                         }
                         if outbox.is_full() {
-                            behind.push(client);
+                            slow_clients.push(client);
                         }
                     }
                     Output::Disconnect(client) => {
-                        let text = "the watch must be restarted";
-                        let lost = Refusal::from(Status::new(Code::Unavailable, text));
+                        let message = "the watch must be restarted";
+                        let error = ErrorTrailers::from(Status::new(Code::Unavailable, message));
                         if let Some(outbox) = clients.get(&client) {
-                            outbox.end(lost.0);
+                            outbox.end(error.0);
                         }
                     }
                 }
             }
-            for client in behind {
-                let mut resting = upstream_stream.detached.borrow_mut();
-                resting.entry(client).or_insert_with(|| coalescer.remove_client(client));
+
+            for client in slow_clients {
+                let mut detached_watchers = upstream_stream.detached_watchers.borrow_mut();
+                detached_watchers.entry(client).or_insert_with(|| coalescer.remove_client(client));
             }
         }
-        self.counts.events_coalescing.inc_by(sent.saturating_sub(1));
-        let shared = |(watchers, upstream_ids): (usize, usize)| (watchers - upstream_ids) as i64;
-        self.counts.watchers_coalescing.inc_by(shared(coalescer.counts()) - shared(before));
+
+        self.metrics.events_coalescing.inc_by(event_responses.saturating_sub(1));
+        let count_coalesced =
+            |(watchers, upstream_watches): (usize, usize)| (watchers - upstream_watches) as i64;
+        let coalesced_delta = count_coalesced(coalescer.counts()) - count_coalesced(counts_before);
+        self.metrics.watchers_coalescing.inc_by(coalesced_delta);
         result
     }
 }
 
-/// Returns whether a status ends the client's stream. After other errors, another member may
-/// succeed (Go's client has this rule).
-fn is_final(status: &Status) -> bool {
-    let may_pass = [Code::Ok, Code::Unavailable, Code::Internal, Code::Canceled];
-    !may_pass.contains(&status.code)
+/// Returns whether `status` must be passed to the clients. As in clientv3, all other errors are
+/// retried, because another member may succeed.
+fn is_fatal_status(status: &Status) -> bool {
+    let retryable_codes = [Code::Ok, Code::Unavailable, Code::Internal, Code::Canceled];
+    !retryable_codes.contains(&status.code)
 }
 
-/// A client on its upstream stream.
+/// A client's subscription to an upstream stream, which is removed when dropped.
 struct Subscriber {
     watches: Rc<Watches>,
     upstream_stream: Rc<UpstreamStream>,
@@ -334,56 +365,66 @@ impl Drop for Subscriber {
 }
 
 impl Subscriber {
-    fn subscribe(&self, watchers: Watchers) {
+    fn subscribe(&self, watchers: ClientWatchers) {
         self.upstream_stream.clients.borrow_mut().insert(self.client, Rc::clone(&self.outbox));
         self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
             coalescer.add_client(self.client, watchers)
         });
     }
 
-    fn unsubscribe(&self) -> Watchers {
+    fn unsubscribe(&self) -> ClientWatchers {
         let watchers = self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
             coalescer.remove_client(self.client)
         });
-        let resting = self.upstream_stream.detached.borrow_mut().remove(&self.client);
+        let detached_watchers =
+            self.upstream_stream.detached_watchers.borrow_mut().remove(&self.client);
+
         let mut clients = self.upstream_stream.clients.borrow_mut();
         clients.remove(&self.client);
         if clients.is_empty() {
             self.upstream_stream.no_clients.notify_one();
         }
-        resting.unwrap_or(watchers)
+        detached_watchers.unwrap_or(watchers)
     }
 
-    /// Serves the client until it has left.
+    /// Handles the client's requests until it disconnects.
     async fn serve_client(mut self, mut requests: Messages) {
-        let mut is_asking = true;
-        let mut received = None;
+        let mut is_client_sending = true;
+        let mut pending_request = None;
         while !self.outbox.is_reader_dropped() {
             if !self.outbox.is_full() {
                 self.reattach();
             }
-            let is_resting = self.upstream_stream.detached.borrow().contains_key(&self.client);
-            let asks = Rc::clone(&self.upstream_stream.requests.borrow());
-            let is_busy = asks.is_full();
+
+            let is_detached =
+                self.upstream_stream.detached_watchers.borrow().contains_key(&self.client);
+            let upstream_requests = Rc::clone(&self.upstream_stream.requests.borrow());
+            let is_upstream_full = upstream_requests.is_full();
             let is_creating = self.upstream_stream.coalescer.borrow().is_creating(self.client);
-            if !is_resting
+            if !is_detached
                 && !is_creating
-                && !is_busy
-                && let Some(request) = received.take()
+                && !is_upstream_full
+                && let Some(request) = pending_request.take()
             {
-                if let Err(refusal) = self.handle_request(request) {
-                    return self.outbox.end(refusal.0);
+                if let Err(trailers) = self.handle_request(request) {
+                    self.outbox.end(trailers.0);
+                    return;
                 }
                 continue;
             }
+
+            let can_read_request = is_client_sending && pending_request.is_none();
             tokio::select! {
                 () = self.outbox.drained() => {}
-                () = asks.drained(), if is_busy => {}
-                request = requests.next(), if is_asking && received.is_none() => match request {
-                    Ok(Some(request)) => received = Some(request),
-                    // The client has ended its requests, but still reads responses.
-                    Ok(None) => is_asking = false,
-                    Err(status) => return self.outbox.end(Refusal::from(status).0),
+                () = upstream_requests.drained(), if is_upstream_full => {}
+                result = requests.next(), if can_read_request => match result {
+                    Ok(Some(request)) => pending_request = Some(request),
+                    // The client has half-closed the stream, but still reads responses.
+                    Ok(None) => is_client_sending = false,
+                    Err(status) => {
+                        self.outbox.end(ErrorTrailers::from(status).0);
+                        return;
+                    }
                 },
             }
         }
@@ -391,40 +432,44 @@ impl Subscriber {
 
     /// Attaches the client's watchers again if they were detached.
     fn reattach(&self) {
-        let Some(watchers) = self.upstream_stream.detached.borrow_mut().remove(&self.client) else {
+        let Some(watchers) =
+            self.upstream_stream.detached_watchers.borrow_mut().remove(&self.client)
+        else {
             return;
         };
+
         self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
             coalescer.add_client(self.client, watchers)
         });
-        if self.upstream_stream.key.only_client.is_some() {
+        if self.upstream_stream.key.dedicated_client.is_some() {
             // A progress response that is in transit does not apply to these watchers.
-            self.upstream_stream.reopen.notify_one();
+            self.upstream_stream.reopen_requested.notify_one();
         }
     }
 
-    fn handle_request(&mut self, request: Bytes) -> Result<(), Refusal> {
+    fn handle_request(&mut self, request: Bytes) -> Result<(), ErrorTrailers> {
         let request: pb::WatchRequest = read(request)?;
         let client = self.client;
         match request.request_union {
-            Some(RequestUnion::CreateRequest(mut create)) => {
+            Some(RequestUnion::CreateRequest(mut create_request)) => {
                 let namespace = &self.watches.namespace;
-                namespace.range(&mut create.key, &mut create.range_end);
+                namespace.range(&mut create_request.key, &mut create_request.range_end);
                 self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
-                    coalescer.create(client, create)
+                    coalescer.create(client, create_request)
                 });
             }
-            Some(RequestUnion::CancelRequest(cancel)) => {
+            Some(RequestUnion::CancelRequest(cancel_request)) => {
                 self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
-                    coalescer.cancel(client, cancel.watch_id)
+                    coalescer.cancel(client, cancel_request.watch_id)
                 });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                if self.upstream_stream.key.only_client.is_none() {
-                    self.use_own_stream();
+                if self.upstream_stream.key.dedicated_client.is_none() {
+                    self.move_to_dedicated_stream();
                 }
-                self.upstream_stream.progress_pending.set(true);
-                self.watches.with_coalescer(&self.upstream_stream, WatchCoalescer::ask_progress);
+                self.upstream_stream.is_progress_pending.set(true);
+                self.watches
+                    .with_coalescer(&self.upstream_stream, WatchCoalescer::request_progress);
             }
             None => {}
         }
@@ -432,8 +477,9 @@ impl Subscriber {
     }
 
     /// Moves the client to an upstream stream of its own.
-    fn use_own_stream(&mut self) {
-        let key = StreamKey { only_client: Some(self.client), ..self.upstream_stream.key.clone() };
+    fn move_to_dedicated_stream(&mut self) {
+        let key =
+            StreamKey { dedicated_client: Some(self.client), ..self.upstream_stream.key.clone() };
         let upstream_stream = self.watches.upstream_stream(key);
         let watchers = self.unsubscribe();
         self.upstream_stream = upstream_stream;

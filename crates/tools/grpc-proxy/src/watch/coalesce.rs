@@ -1,15 +1,15 @@
 //! State of one upstream stream: the watchers of its clients, and the upstream watches that they
 //! share.
 //!
-//! Equal watchers share an upstream watch, a [`UpstreamWatch`], once they have reached the same
-//! revision. The module has no clock and no sockets. Requests and responses go in, messages come
-//! out, and so the tests can play both the clients and the cluster.
+//! Identical watchers share an [`UpstreamWatch`] once they have reached the same revision. The
+//! module has no clock and does no I/O: requests and responses go in and messages come out, so
+//! tests can play both the clients and the cluster.
 //!
-//! Each upstream watch has received all events up to revision `at`, and each watcher needs the
-//! events from revision `next` on. A watcher may join any watch with `at < next`, which skips the
-//! events that the watcher has seen. When one watch has caught up with another, its watchers move
-//! over and it ends. No watcher joins a watch that still reads past events, because the others
-//! would wait for these.
+//! An upstream watch has received all events up to its `received_revision`, and a watcher needs
+//! the events from its `next_revision` on. A watcher may join any watch for which
+//! `received_revision < next_revision`, and skips the events that it has already seen. When one
+//! watch catches up with another, its watchers move over and it is canceled. No watcher joins an
+//! unsynced watch, because it would have to wait for past events that it does not need.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,26 +20,26 @@ use mainstay_proto::prost::encoding;
 use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_DEFAULT};
 use pb::watch_request::RequestUnion;
 
-/// Id of a client's stream.
+/// Identifies a client's watch stream.
 pub(super) type ClientId = u64;
-/// Id of an upstream watch. The proxy assigns these ids, from 1 on.
+/// Identifies an upstream watch. The proxy assigns these IDs, starting at 1.
 type UpstreamWatchId = i64;
 
-/// Id in the response to a watch that was refused (clientv3, `InvalidWatchID`), and to a progress
-/// request.
-pub(super) const NO_WATCH: i64 = -1;
-/// Clients that allow fragments get more bytes of events than this in several messages (etcd's
-/// default of `--max-request-bytes`, with gRPC's overhead).
+/// The watch ID in the response to a rejected create request or to a progress request (clientv3,
+/// `InvalidWatchID`).
+pub(super) const INVALID_WATCH_ID: i64 = -1;
+/// Size above which events are split into fragments, for clients that allow it. This is etcd's
+/// default `--max-request-bytes` plus the gRPC overhead.
 const FRAGMENT_BYTES: usize = (REQUEST_BYTES_DEFAULT + GRPC_OVERHEAD_BYTES) as usize;
-/// Number of the field `events` in a response.
-const EVENTS_FIELD: u32 = 11;
-/// Maximum number of equal upstream watches that are checked for a new watcher. There are few,
-/// unless clients watch the same keys from very many revisions.
+/// The protobuf field number of `events` in `WatchResponse`.
+const EVENTS_FIELD_NUMBER: u32 = 11;
+/// Maximum number of identical upstream watches that are considered for sharing. There are few,
+/// unless clients watch the same keys from many different revisions.
 const CANDIDATES_MAX: usize = 16;
-/// etcd's error for a watch id in use.
-const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+/// etcd's error message for a watch ID that is already in use.
+const DUPLICATE_ID_MESSAGE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Watchers with equal values may share an upstream watch.
+/// The options that must match for watchers to share an upstream watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SharingKey {
     key: Bytes,
@@ -48,86 +48,89 @@ struct SharingKey {
     filters: Vec<i32>,
 }
 
-/// Watcher of a client.
+/// A watch as its client sees it.
 #[derive(Clone, Debug)]
 struct Watcher {
     sharing_key: SharingKey,
-    /// First revision whose events the watcher still needs; 0 until the cluster has replied with
-    /// its revision.
-    next: i64,
+    /// The first revision whose events the watcher still needs. For a watcher without a start
+    /// revision, this is 0 until the cluster reports its current revision.
+    next_revision: i64,
     /// Whether the client has received the `created` response.
+    // RENAME created=is_created
     created: bool,
     progress_notify: bool,
     fragment: bool,
-    upstream_watch: UpstreamWatchId,
+    upstream_watch_id: UpstreamWatchId,
 }
 
 impl Watcher {
-    /// Returns whether a client that resumes behind `revision` would get events twice. Such a
-    /// watcher must not get that revision as its progress.
+    /// Returns whether resuming just after `revision` would deliver events twice. If so, that
+    /// revision must not be reported to the watcher as progress.
     fn is_ahead_of(&self, revision: i64) -> bool {
-        self.next > revision.saturating_add(1)
+        self.next_revision > revision.saturating_add(1)
     }
 }
 
-/// Watchers of one client, by the client's ids.
+/// The watchers of one client, by the watch IDs that the client uses.
 #[derive(Debug, Default)]
-pub(super) struct Watchers {
+pub(super) struct ClientWatchers {
     by_id: BTreeMap<i64, Watcher>,
-    /// Lowest id that was never assigned automatically.
-    unused: i64,
-    /// Id of the watcher that was requested last.
-    newest: i64,
+    /// The next candidate for an automatically assigned ID.
+    next_auto_id: i64,
+    /// The ID of the most recently requested watcher.
+    last_requested_id: i64,
 }
 
-impl Watchers {
-    /// Returns the id of a new watcher: `wanted`, or a free one if that is 0 (etcd, `watchStream`).
-    /// Returns `None` if `wanted` is in use.
-    fn name(&mut self, wanted: i64) -> Option<i64> {
-        if wanted != 0 {
-            return (!self.by_id.contains_key(&wanted)).then_some(wanted);
+impl ClientWatchers {
+    /// Returns `requested_id`, or a free ID if it is 0 (etcd, `watchStream`). Returns `None` if
+    /// `requested_id` is already in use.
+    fn allocate_id(&mut self, requested_id: i64) -> Option<i64> {
+        if requested_id != 0 {
+            return (!self.by_id.contains_key(&requested_id)).then_some(requested_id);
         }
-        while self.by_id.contains_key(&self.unused) {
-            self.unused += 1;
+
+        while self.by_id.contains_key(&self.next_auto_id) {
+            self.next_auto_id += 1;
         }
-        self.unused += 1;
-        Some(self.unused - 1)
+        self.next_auto_id += 1;
+        Some(self.next_auto_id - 1)
     }
 }
 
-/// Watch on the upstream stream.
+/// A watch on the cluster that serves one or more watchers.
 #[derive(Debug)]
 struct UpstreamWatch {
     sharing_key: SharingKey,
-    /// Start revision in the request; 0 for future events only.
-    start: i64,
-    /// All events up to this revision have arrived; `None` until the cluster has replied.
-    at: Option<i64>,
-    /// Revision of the store at the time of the reply. Events up to this revision are past ones.
-    past: i64,
+    /// The first revision to watch, or 0 for future events only.
+    start_revision: i64,
+    /// All events up to this revision have arrived. `None` until the cluster confirms the watch.
+    received_revision: Option<i64>,
+    /// The store's revision when the cluster confirmed the watch. Events up to it are history.
+    revision_at_creation: i64,
     watchers: BTreeSet<(ClientId, i64)>,
 }
 
 impl UpstreamWatch {
     /// Returns whether all past events have arrived.
     fn is_synced(&self) -> bool {
-        self.at.is_some_and(|at| at >= self.past)
+        self.received_revision.is_some_and(|revision| revision >= self.revision_at_creation)
     }
 }
 
-/// Outgoing message.
+/// A message that the owner of the coalescer must send.
 #[derive(Debug)]
+// RENAME Output=CoalescerOutput
 pub(super) enum Output {
-    /// Request to the cluster.
+    /// Send a request to the cluster.
     RequestUpstream(pb::WatchRequest),
-    /// Response to a client.
+    /// Send a response to a client.
     Respond(ClientId, ClientResponse),
-    /// Ends a client's stream, because the cluster refuses one of its watchers on a new upstream
-    /// stream. The client reconnects with another token, or gets the reason.
+    /// Close a client's stream, because the cluster rejected one of its watchers on a new upstream
+    /// stream. On reconnecting, the client either uses a new token or learns the reason.
     Disconnect(ClientId),
 }
 
-/// Response in two parts, because many clients share the events.
+/// A watch response whose events are kept separate, so that many clients can share them.
 #[derive(Debug)]
 pub(super) struct ClientResponse {
     /// All fields except the events.
@@ -136,26 +139,26 @@ pub(super) struct ClientResponse {
     pub(super) events: Bytes,
 }
 
-/// Watchers of clients with equal keys, and the upstream watches that they share.
+/// Maps the watchers of all clients on one upstream stream to shared upstream watches.
 #[derive(Debug, Default)]
 pub(super) struct WatchCoalescer {
-    clients: BTreeMap<ClientId, Watchers>,
+    clients: BTreeMap<ClientId, ClientWatchers>,
     upstream_watches: BTreeMap<UpstreamWatchId, UpstreamWatch>,
     by_sharing_key: BTreeMap<SharingKey, BTreeSet<UpstreamWatchId>>,
-    /// Upstream watches without a reply yet. The cluster replies in the order of the requests.
-    unconfirmed: VecDeque<UpstreamWatchId>,
-    last_upstream_watch: UpstreamWatchId,
+    /// Upstream watches that await their `created` response, which arrive in request order.
+    unconfirmed_watches: VecDeque<UpstreamWatchId>,
+    last_upstream_watch_id: UpstreamWatchId,
     /// Number of watchers on all upstream watches.
     watcher_count: usize,
     /// Header of the last response.
     header: pb::ResponseHeader,
-    /// Highest compacted revision that the cluster has named.
-    compacted: i64,
+    /// The highest compaction revision that the cluster has reported.
+    compact_revision: i64,
     output: Vec<Output>,
 }
 
 impl WatchCoalescer {
-    /// Returns the messages since the last call, in order.
+    /// Returns the messages produced since the last call, in order.
     pub(super) fn take_output(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.output)
     }
@@ -166,128 +169,153 @@ impl WatchCoalescer {
     }
 
     /// Adds a client, with the watchers from its previous stream.
-    pub(super) fn add_client(&mut self, client: ClientId, watchers: Watchers) {
-        let Watchers { by_id, unused, newest } = watchers;
-        self.clients.insert(client, Watchers { by_id: BTreeMap::new(), unused, newest });
+    pub(super) fn add_client(&mut self, client: ClientId, watchers: ClientWatchers) {
+        let ClientWatchers { by_id, next_auto_id, last_requested_id } = watchers;
+        self.clients.insert(
+            client,
+            ClientWatchers { by_id: BTreeMap::new(), next_auto_id, last_requested_id },
+        );
         for (id, watcher) in by_id {
             self.attach(client, id, watcher);
         }
     }
 
     /// Removes a client and returns its watchers.
-    pub(super) fn remove_client(&mut self, client: ClientId) -> Watchers {
+    pub(super) fn remove_client(&mut self, client: ClientId) -> ClientWatchers {
         let mut watchers = self.clients.remove(&client).unwrap_or_default();
         for (&id, watcher) in &mut watchers.by_id {
             if let Some(upstream) =
-                self.upstream_watches.get(&watcher.upstream_watch).filter(|_| watcher.created)
+                self.upstream_watches.get(&watcher.upstream_watch_id).filter(|_| watcher.created)
             {
-                // Skip the revisions that the upstream watch has passed: they have no events, and
-                // may be compacted by now.
-                watcher.next = watcher.next.max(upstream.at.map_or(upstream.start, |at| at + 1));
+                // Skip the revisions that the upstream watch has passed: they have no events for
+                // this watcher, and may have been compacted by the time it resumes.
+                watcher.next_revision = watcher.next_revision.max(
+                    upstream
+                        .received_revision
+                        .map_or(upstream.start_revision, |revision| revision + 1),
+                );
             }
-            self.detach(watcher.upstream_watch, client, id);
+            self.detach(watcher.upstream_watch_id, client, id);
         }
         watchers
     }
 
-    /// Returns whether the client's last create request is not answered yet. Its next request must
-    /// wait, because only the order ties a response to a create request.
+    /// Returns whether the client's last create request awaits its response. If so, its next
+    /// request must wait, because clients match `created` responses to requests by order alone.
     pub(super) fn is_creating(&self, client: ClientId) -> bool {
-        let newest = self.clients.get(&client).and_then(|it| it.by_id.get(&it.newest));
-        newest.is_some_and(|watcher| !watcher.created)
+        let last_watcher = self
+            .clients
+            .get(&client)
+            .and_then(|watchers| watchers.by_id.get(&watchers.last_requested_id));
+        last_watcher.is_some_and(|watcher| !watcher.created)
     }
 
-    /// Adds a watcher for a client's request.
+    /// Handles a client's create request.
+    // RENAME create=create_watcher
     pub(super) fn create(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
         let watchers = self.clients.entry(client).or_default();
-        let Some(id) = watchers.name(request.watch_id) else {
-            let refused = pb::WatchResponse {
-                watch_id: NO_WATCH,
+        let Some(id) = watchers.allocate_id(request.watch_id) else {
+            let rejection = pb::WatchResponse {
+                watch_id: INVALID_WATCH_ID,
                 created: true,
                 canceled: true,
-                cancel_reason: DUPLICATE_ID.to_owned(),
+                cancel_reason: DUPLICATE_ID_MESSAGE.to_owned(),
                 ..self.head()
             };
-            return self.respond(client, refused);
+            self.respond(client, rejection);
+            return;
         };
-        watchers.newest = id;
-        // Copy the keys, because the buffer they arrived in may hold more.
-        let copied = |key: Bytes| Bytes::copy_from_slice(&key);
+        watchers.last_requested_id = id;
+
+        // Copy the keys, so that the watcher does not keep a larger receive buffer alive.
+        let copy_key = |key: Bytes| Bytes::copy_from_slice(&key);
         let mut filters = request.filters;
         filters.sort_unstable();
         filters.dedup();
         let watcher = Watcher {
             sharing_key: SharingKey {
-                key: copied(request.key),
-                range_end: copied(request.range_end),
+                key: copy_key(request.key),
+                range_end: copy_key(request.range_end),
                 prev_kv: request.prev_kv,
                 filters,
             },
-            next: request.start_revision,
+            next_revision: request.start_revision,
             created: false,
             progress_notify: request.progress_notify,
             fragment: request.fragment,
-            upstream_watch: 0,
+            upstream_watch_id: 0,
         };
         self.attach(client, id, watcher);
     }
 
-    /// Cancels a client's watcher.
+    /// Handles a client's cancel request. An unknown ID is ignored.
+    // RENAME cancel=cancel_watcher
     pub(super) fn cancel(&mut self, client: ClientId, id: i64) {
         let watchers = self.clients.get_mut(&client);
         let Some(watcher) = watchers.and_then(|watchers| watchers.by_id.remove(&id)) else {
             return;
         };
-        self.detach(watcher.upstream_watch, client, id);
-        let ended = pb::WatchResponse { watch_id: id, canceled: true, ..self.head() };
-        self.respond(client, ended);
+        self.detach(watcher.upstream_watch_id, client, id);
+        let response = pb::WatchResponse { watch_id: id, canceled: true, ..self.head() };
+        self.respond(client, response);
     }
 
     /// Requests progress for the whole stream, which must have only one client.
-    pub(super) fn ask_progress(&mut self) {
+    pub(super) fn request_progress(&mut self) {
         self.request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
-    /// Requests all upstream watches again on a new stream.
+    /// Recreates all upstream watches on a new stream, each from where it left off.
     pub(super) fn resume_watches(&mut self) {
-        self.unconfirmed.clear();
-        self.output.retain(|out| matches!(out, Output::Respond(..)));
+        self.unconfirmed_watches.clear();
+        self.output.retain(|output| matches!(output, Output::Respond(..)));
+
         let upstream_ids: Vec<UpstreamWatchId> = self.upstream_watches.keys().copied().collect();
         for id in upstream_ids {
             if let Some(upstream) = self.upstream_watches.get_mut(&id)
-                && let Some(at) = upstream.at.take()
+                && let Some(received_revision) = upstream.received_revision.take()
             {
                 let clients = &self.clients;
-                let next = |(client, id): &(ClientId, i64)| clients.get(client)?.by_id.get(id);
-                let wanted = upstream.watchers.iter().filter_map(next).map(|watcher| watcher.next);
-                upstream.start = wanted.min().unwrap_or(0).max(at + 1);
+                let min_needed_revision = upstream
+                    .watchers
+                    .iter()
+                    .filter_map(|(client, watcher_id)| clients.get(client)?.by_id.get(watcher_id))
+                    .map(|watcher| watcher.next_revision)
+                    .min()
+                    .unwrap_or(0);
+                upstream.start_revision = min_needed_revision.max(received_revision + 1);
             }
             self.request_watch(id, true);
         }
     }
 
-    /// Handles a response of the cluster.
+    /// Handles a response from the cluster.
     pub(super) fn handle_response(&mut self, response: pb::WatchResponse) {
         if let Some(header) = response.header {
             self.header = header;
         }
+
         if response.created {
-            if let Some(id) = self.unconfirmed.pop_front() {
+            if let Some(id) = self.unconfirmed_watches.pop_front() {
                 self.handle_created(id, response);
             }
         } else if response.canceled {
             self.handle_canceled(response.watch_id, response);
         } else if !response.events.is_empty() {
             self.handle_events(response.watch_id, response);
-        } else if response.watch_id == NO_WATCH {
-            // A reply to `ask_progress` applies to all upstream watches.
-            for upstream in
-                self.upstream_watches.values_mut().filter(|upstream| upstream.at.is_some())
+        } else if response.watch_id == INVALID_WATCH_ID {
+            // The response to a progress request applies to all upstream watches.
+            for upstream in self
+                .upstream_watches
+                .values_mut()
+                .filter(|upstream| upstream.received_revision.is_some())
             {
-                upstream.at = upstream.at.max(Some(self.header.revision));
+                upstream.received_revision =
+                    upstream.received_revision.max(Some(self.header.revision));
             }
             for (&client, watchers) in &self.clients {
-                if !watchers.by_id.values().any(|it| it.is_ahead_of(self.header.revision)) {
+                if !watchers.by_id.values().any(|watcher| watcher.is_ahead_of(self.header.revision))
+                {
                     let response = ClientResponse { head: response.clone(), events: Bytes::new() };
                     self.output.push(Output::Respond(client, response));
                 }
@@ -299,21 +327,31 @@ impl WatchCoalescer {
 
     /// Adds a watcher to a matching upstream watch, or to a new one.
     fn attach(&mut self, client: ClientId, id: i64, mut watcher: Watcher) {
-        let known = self
+        let candidate_ids = self
             .by_sharing_key
             .get(&watcher.sharing_key)
             .into_iter()
             .flatten()
             .take(CANDIDATES_MAX);
-        let fits = |upstream: &UpstreamWatch| match upstream.at {
-            // Only the cluster can tell whether a new watcher's token still has the right.
-            Some(at) => watcher.created && at < watcher.next && upstream.is_synced(),
-            None => upstream.start == watcher.next,
+        let can_join = |upstream: &UpstreamWatch| match upstream.received_revision {
+            // A new watcher cannot join a confirmed watch, because only the cluster can check
+            // that its token still has permission.
+            Some(revision) => {
+                watcher.created && revision < watcher.next_revision && upstream.is_synced()
+            }
+            None => upstream.start_revision == watcher.next_revision,
         };
-        let fitting =
-            known.copied().find(|upstream| self.upstream_watches.get(upstream).is_some_and(fits));
-        watcher.upstream_watch = fitting.unwrap_or_else(|| self.create_upstream_watch(&watcher));
-        let Some(upstream) = self.upstream_watches.get_mut(&watcher.upstream_watch) else { return };
+        let shared_id = candidate_ids
+            .copied()
+            .find(|upstream_id| self.upstream_watches.get(upstream_id).is_some_and(can_join));
+        watcher.upstream_watch_id = match shared_id {
+            Some(upstream_id) => upstream_id,
+            None => self.create_upstream_watch(&watcher),
+        };
+
+        let Some(upstream) = self.upstream_watches.get_mut(&watcher.upstream_watch_id) else {
+            return;
+        };
         upstream.watchers.insert((client, id));
         self.watcher_count += 1;
         self.clients.entry(client).or_default().by_id.insert(id, watcher);
@@ -321,13 +359,20 @@ impl WatchCoalescer {
 
     /// Creates an upstream watch that starts where the watcher does.
     fn create_upstream_watch(&mut self, watcher: &Watcher) -> UpstreamWatchId {
-        self.last_upstream_watch += 1;
-        let id = self.last_upstream_watch;
+        self.last_upstream_watch_id += 1;
+        let id = self.last_upstream_watch_id;
         let sharing_key = watcher.sharing_key.clone();
         self.by_sharing_key.entry(sharing_key.clone()).or_default().insert(id);
-        let start = watcher.next;
+
+        let start_revision = watcher.next_revision;
         let watchers = BTreeSet::new();
-        let upstream = UpstreamWatch { sharing_key, start, at: None, past: 0, watchers };
+        let upstream = UpstreamWatch {
+            sharing_key,
+            start_revision,
+            received_revision: None,
+            revision_at_creation: 0,
+            watchers,
+        };
         self.upstream_watches.insert(id, upstream);
         self.request_watch(id, watcher.created);
         id
@@ -335,14 +380,15 @@ impl WatchCoalescer {
 
     fn request_watch(&mut self, id: UpstreamWatchId, is_resumed: bool) {
         let Some(upstream) = self.upstream_watches.get(&id) else { return };
-        // A member answers no progress request while a watch starts at a future revision. So a
-        // resumed watch repeats one revision, whose events its watchers skip.
-        let repeats = is_resumed && upstream.start > self.compacted.max(1);
+
+        // A member ignores progress requests while any watch starts at a future revision. A
+        // resumed watch therefore starts one revision early, and its watchers skip those events.
+        let starts_early = is_resumed && upstream.start_revision > self.compact_revision.max(1);
         let sharing_key = upstream.sharing_key.clone();
-        let create = pb::WatchCreateRequest {
+        let create_request = pb::WatchCreateRequest {
             key: sharing_key.key,
             range_end: sharing_key.range_end,
-            start_revision: upstream.start - i64::from(repeats),
+            start_revision: upstream.start_revision - i64::from(starts_early),
             // Progress responses move the start revision forward while no events arrive. Otherwise
             // it might be compacted before the stream is reopened.
             progress_notify: true,
@@ -351,14 +397,17 @@ impl WatchCoalescer {
             watch_id: id,
             fragment: false,
         };
-        self.unconfirmed.push_back(id);
-        self.request(RequestUnion::CreateRequest(create));
+
+        self.unconfirmed_watches.push_back(id);
+        self.request(RequestUnion::CreateRequest(create_request));
     }
 
     /// Removes a watcher from its upstream watch, which is canceled when it has no watchers left.
-    fn detach(&mut self, id: UpstreamWatchId, client: ClientId, watcher: i64) {
+    fn detach(&mut self, id: UpstreamWatchId, client: ClientId, watcher_id: i64) {
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        self.watcher_count -= usize::from(upstream.watchers.remove(&(client, watcher)));
+        if upstream.watchers.remove(&(client, watcher_id)) {
+            self.watcher_count -= 1;
+        }
         if upstream.watchers.is_empty() {
             self.remove_upstream_watch(id);
             self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
@@ -376,136 +425,160 @@ impl WatchCoalescer {
         Some(upstream)
     }
 
-    /// Handles the `created` response of an upstream watch, which may also be a refusal.
+    /// Handles the `created` response of an upstream watch, which may also be a rejection.
     fn handle_created(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
         if response.canceled {
             return self.handle_canceled(id, response);
         }
-        // A watch that is no longer in the table is being canceled already.
+
+        // An unknown ID belongs to a watch whose cancel request has already been sent.
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        let at = if upstream.start == 0 {
+        let received_revision = if upstream.start_revision == 0 {
             self.header.revision
         } else {
-            upstream.start.saturating_sub(1)
+            upstream.start_revision.saturating_sub(1)
         };
-        (upstream.at, upstream.past) = (Some(at), self.header.revision);
-        for &(client, number) in &upstream.watchers {
-            let Some(watcher) = watcher(&mut self.clients, client, number) else { continue };
-            if watcher.next == 0 {
-                watcher.next = at + 1;
+        upstream.received_revision = Some(received_revision);
+        upstream.revision_at_creation = self.header.revision;
+
+        for &(client, watcher_id) in &upstream.watchers {
+            let Some(watcher) = watcher(&mut self.clients, client, watcher_id) else { continue };
+            if watcher.next_revision == 0 {
+                watcher.next_revision = received_revision + 1;
             }
-            if !std::mem::replace(&mut watcher.created, true) {
-                let head = pb::WatchResponse { watch_id: number, ..response.clone() };
+            if !watcher.created {
+                watcher.created = true;
+                let head = pb::WatchResponse { watch_id: watcher_id, ..response.clone() };
                 self.output
                     .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
             }
         }
-        self.join(id);
+
+        self.try_merge_watch(id);
     }
 
-    /// Removes an upstream watch that the cluster has canceled or refused.
+    /// Removes an upstream watch that the cluster has canceled or rejected.
     fn handle_canceled(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
         let Some(upstream) = self.remove_upstream_watch(id) else { return };
         self.watcher_count -= upstream.watchers.len();
-        self.compacted = self.compacted.max(response.compact_revision);
-        for (client, number) in upstream.watchers {
+        self.compact_revision = self.compact_revision.max(response.compact_revision);
+
+        for (client, watcher_id) in upstream.watchers {
             let watchers = self.clients.get_mut(&client);
-            let gone = watchers.and_then(|watchers| watchers.by_id.remove(&number));
-            let Some(mut watcher) = gone else { continue };
-            watcher.next = watcher.next.max(upstream.start);
-            if response.compact_revision > 0 && watcher.next >= response.compact_revision {
-                // Only other watchers need the compacted revisions, so this one moves to a new
-                // watch.
-                self.attach(client, number, watcher);
+            let removed_watcher = watchers.and_then(|watchers| watchers.by_id.remove(&watcher_id));
+            let Some(mut watcher) = removed_watcher else { continue };
+            watcher.next_revision = watcher.next_revision.max(upstream.start_revision);
+            if response.compact_revision > 0 && watcher.next_revision >= response.compact_revision {
+                // This watcher needs no compacted revision, so it can move to another watch.
+                self.attach(client, watcher_id, watcher);
             } else if response.created && watcher.created {
                 self.output.push(Output::Disconnect(client));
             } else {
                 let mut head = response.clone();
                 if response.watch_id == id {
-                    head.watch_id = number;
+                    head.watch_id = watcher_id;
                 }
                 self.respond(client, head);
             }
         }
-        // A member keeps an ended watch until it is canceled, and answers no progress request
-        // meanwhile. The cancel comes last, or progress could pass the watchers that have moved.
+
+        // A member keeps a terminated watch until it is canceled, and ignores progress requests
+        // until then. Cancel last, so that progress cannot overtake the watchers that moved.
         if !response.created {
             self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
         }
     }
 
-    /// Passes events on to the watchers that need them.
+    /// Forwards events to the watchers that have not seen them yet.
     fn handle_events(&mut self, id: UpstreamWatchId, mut response: pb::WatchResponse) {
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
         let events = std::mem::take(&mut response.events);
-        let last = events.last().map_or(0, revision);
-        upstream.at = upstream.at.max(Some(last));
-        let encoded = Encoded::of(&events);
-        for &(client, number) in &upstream.watchers {
-            let Some(watcher) = watcher(&mut self.clients, client, number) else { continue };
-            let seen = events.partition_point(|event| revision(event) < watcher.next);
-            if seen == events.len() {
+        let last_revision = events.last().map_or(0, revision);
+        upstream.received_revision = upstream.received_revision.max(Some(last_revision));
+
+        let encoded_events = EncodedEvents::from_events(&events);
+        for &(client, watcher_id) in &upstream.watchers {
+            let Some(watcher) = watcher(&mut self.clients, client, watcher_id) else { continue };
+            let seen_count =
+                events.partition_point(|event| revision(event) < watcher.next_revision);
+            if seen_count == events.len() {
                 continue;
             }
-            watcher.next = last + 1;
-            let pieces = encoded.pieces(seen, watcher.fragment);
-            let count = pieces.len();
-            for (n, events) in pieces.into_iter().enumerate() {
-                let fragment = n + 1 < count;
-                let head = pb::WatchResponse { watch_id: number, fragment, ..response.clone() };
+
+            watcher.next_revision = last_revision + 1;
+            let fragments = encoded_events.fragments(seen_count, watcher.fragment);
+            let fragment_count = fragments.len();
+            for (index, events) in fragments.into_iter().enumerate() {
+                let has_more_fragments = index + 1 < fragment_count;
+                let head = pb::WatchResponse {
+                    watch_id: watcher_id,
+                    fragment: has_more_fragments,
+                    ..response.clone()
+                };
                 self.output.push(Output::Respond(client, ClientResponse { head, events }));
             }
         }
-        self.join(id);
+
+        self.try_merge_watch(id);
     }
 
-    /// Handles a progress response: no matching events up to the header's revision.
+    /// Handles a progress notification, which means that all events up to its revision were sent.
     fn handle_progress(&mut self, id: UpstreamWatchId, response: &pb::WatchResponse) {
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        upstream.at = upstream.at.max(Some(self.header.revision));
-        for &(client, number) in &upstream.watchers {
-            let watcher = watcher(&mut self.clients, client, number);
-            if watcher.is_some_and(|it| it.progress_notify && !it.is_ahead_of(self.header.revision))
-            {
-                let head = pb::WatchResponse { watch_id: number, ..response.clone() };
+        upstream.received_revision = upstream.received_revision.max(Some(self.header.revision));
+
+        for &(client, watcher_id) in &upstream.watchers {
+            let watcher = watcher(&mut self.clients, client, watcher_id);
+            if watcher.is_some_and(|watcher| {
+                watcher.progress_notify && !watcher.is_ahead_of(self.header.revision)
+            }) {
+                let head = pb::WatchResponse { watch_id: watcher_id, ..response.clone() };
                 self.output
                     .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
             }
         }
-        self.join(id);
+
+        self.try_merge_watch(id);
     }
 
-    /// Moves the watchers of an upstream watch to an equal one that is not ahead, and cancels the
-    /// first.
-    fn join(&mut self, id: UpstreamWatchId) {
+    /// Merges watch `id` into an identical synced watch that is not ahead of it, if there is one:
+    /// moves its watchers over and cancels it.
+    fn try_merge_watch(&mut self, id: UpstreamWatchId) {
         let Some(upstream) = self.upstream_watches.get(&id) else { return };
-        let fits = |other: &UpstreamWatchId| {
-            let found = self.upstream_watches.get(other);
-            *other != id && found.is_some_and(|other| other.is_synced() && other.at <= upstream.at)
+        let can_merge_into = |target_id: &UpstreamWatchId| {
+            let target = self.upstream_watches.get(target_id);
+            *target_id != id
+                && target.is_some_and(|target| {
+                    target.is_synced() && target.received_revision <= upstream.received_revision
+                })
         };
-        let others = self
+        let candidate_ids = self
             .by_sharing_key
             .get(&upstream.sharing_key)
             .into_iter()
             .flatten()
             .take(CANDIDATES_MAX);
-        let Some(other) = others.copied().find(fits) else { return };
-        let Some(UpstreamWatch { watchers, at: Some(at), .. }) = self.remove_upstream_watch(id)
+        let Some(target_id) = candidate_ids.copied().find(can_merge_into) else { return };
+
+        let Some(UpstreamWatch { watchers, received_revision: Some(received_revision), .. }) =
+            self.remove_upstream_watch(id)
         else {
             return;
         };
         self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
-        for &(client, number) in &watchers {
-            if let Some(watcher) = watcher(&mut self.clients, client, number) {
-                watcher.upstream_watch = other;
-                watcher.next = watcher.next.max(at + 1);
+
+        for &(client, watcher_id) in &watchers {
+            if let Some(watcher) = watcher(&mut self.clients, client, watcher_id) {
+                watcher.upstream_watch_id = target_id;
+                watcher.next_revision = watcher.next_revision.max(received_revision + 1);
             }
         }
-        if let Some(other) = self.upstream_watches.get_mut(&other) {
-            other.watchers.extend(watchers);
+        if let Some(target) = self.upstream_watches.get_mut(&target_id) {
+            target.watchers.extend(watchers);
         }
     }
 
+    // RENAME head=empty_response
     fn head(&self) -> pb::WatchResponse {
         pb::WatchResponse { header: Some(self.header), ..pb::WatchResponse::default() }
     }
@@ -514,55 +587,63 @@ impl WatchCoalescer {
         self.output.push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
     }
 
+    // RENAME request=send_upstream
     fn request(&mut self, request: RequestUnion) {
         self.output
             .push(Output::RequestUpstream(pb::WatchRequest { request_union: Some(request) }));
     }
 }
 
+// RENAME watcher=find_watcher_mut
 fn watcher(
-    clients: &mut BTreeMap<ClientId, Watchers>,
+    clients: &mut BTreeMap<ClientId, ClientWatchers>,
     client: ClientId,
     id: i64,
 ) -> Option<&mut Watcher> {
     clients.get_mut(&client)?.by_id.get_mut(&id)
 }
 
+// RENAME revision=event_revision
 fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Events as encoded in a response.
-struct Encoded {
+/// Events encoded as the `events` field of a `WatchResponse`.
+struct EncodedEvents {
     bytes: Bytes,
-    /// Start of each event, and end of the last.
-    bounds: Vec<usize>,
+    /// The start offset of each event in `bytes`, followed by the end of the last event.
+    offsets: Vec<usize>,
 }
 
-impl Encoded {
-    fn of(events: &[Event]) -> Encoded {
+impl EncodedEvents {
+    fn from_events(events: &[Event]) -> EncodedEvents {
         let mut bytes = BytesMut::new();
-        let mut bounds = vec![0];
+        let mut offsets = vec![0];
         for event in events {
-            encoding::message::encode(EVENTS_FIELD, event, &mut bytes);
-            bounds.push(bytes.len());
+            encoding::message::encode(EVENTS_FIELD_NUMBER, event, &mut bytes);
+            offsets.push(bytes.len());
         }
-        Encoded { bytes: bytes.freeze(), bounds }
+        EncodedEvents { bytes: bytes.freeze(), offsets }
     }
 
-    /// Returns the encoded events from index `from` on, with `fragments` in pieces of about
-    /// [`FRAGMENT_BYTES`].
-    fn pieces(&self, from: usize, fragments: bool) -> Vec<Bytes> {
-        let mut pieces = Vec::new();
-        let mut begin = self.bounds[from];
-        for pair in self.bounds[from..].windows(2) {
-            if fragments && pair[0] > begin && pair[1] - begin > FRAGMENT_BYTES {
-                pieces.push(self.bytes.slice(begin..pair[0]));
-                begin = pair[0];
+    /// Returns the events from `first_index` on. If `should_split` is set, they are split between
+    /// events into fragments of about [`FRAGMENT_BYTES`].
+    fn fragments(&self, first_index: usize, should_split: bool) -> Vec<Bytes> {
+        let mut fragments = Vec::new();
+        let mut fragment_start = self.offsets[first_index];
+        for bounds in self.offsets[first_index..].windows(2) {
+            let event_start = bounds[0];
+            let event_end = bounds[1];
+            if should_split
+                && event_start > fragment_start
+                && event_end - fragment_start > FRAGMENT_BYTES
+            {
+                fragments.push(self.bytes.slice(fragment_start..event_start));
+                fragment_start = event_start;
             }
         }
-        pieces.push(self.bytes.slice(begin..));
-        pieces
+        fragments.push(self.bytes.slice(fragment_start..));
+        fragments
     }
 }
 

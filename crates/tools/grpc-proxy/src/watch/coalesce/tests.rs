@@ -1,4 +1,4 @@
-//! Tests of the relay between simulated clients and a simulated cluster.
+//! Tests of the watch coalescer against simulated clients and a simulated cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,59 +13,66 @@ use super::*;
 struct XorShift64(u64);
 
 impl XorShift64 {
-    fn below(&mut self, count: u64) -> u64 {
+    fn next_below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        self.0 % count
+        self.0 % bound
     }
 }
 
-/// Simulated store with a stream to one relay. Like etcd, it handles requests in order, and sends
-/// past events in batches.
+/// A simulated store with one watch stream. Like etcd, it handles requests in order and sends past
+/// events in batches.
 #[derive(Default)]
-struct Cluster {
-    /// Key of each revision from 1 on.
+struct SimulatedCluster {
+    /// The one-byte key written at each revision, starting at revision 1.
     keys: Vec<u8>,
     /// Events before this revision are compacted.
+    // RENAME compacted=compact_revision
     compacted: i64,
+    /// The key range and next revision of each watch, by watch ID.
     watches: BTreeMap<i64, (KeyRange, i64)>,
     requests: VecDeque<pb::WatchRequest>,
     responses: VecDeque<pb::WatchResponse>,
 }
 
-impl Cluster {
+impl SimulatedCluster {
     fn revision(&self) -> i64 {
         self.keys.len() as i64
     }
 
+    // RENAME head=empty_response
     fn head(&self, watch_id: i64) -> pb::WatchResponse {
         let header = pb::ResponseHeader { revision: self.revision(), ..Default::default() };
         pb::WatchResponse { header: Some(header), watch_id, ..Default::default() }
     }
 
-    fn events(&self, range: &KeyRange, from: i64) -> Vec<i64> {
-        let all = (1..).zip(&self.keys);
-        all.filter(|(n, key)| *n >= from && range.contains(&[**key])).map(|(n, _)| n).collect()
+    fn matching_revisions(&self, range: &KeyRange, start_revision: i64) -> Vec<i64> {
+        (1..)
+            .zip(&self.keys)
+            .filter(|(revision, key)| *revision >= start_revision && range.contains(&[**key]))
+            .map(|(revision, _)| revision)
+            .collect()
     }
 
-    /// Handles one request.
+    /// Handles the oldest queued request, if there is one.
     fn handle_request(&mut self) {
-        match self.requests.pop_front().and_then(|ask| ask.request_union) {
-            Some(RequestUnion::CreateRequest(create)) => {
-                let range = KeyRange::from_wire(create.key, create.range_end);
-                let next = match create.start_revision {
+        match self.requests.pop_front().and_then(|request| request.request_union) {
+            Some(RequestUnion::CreateRequest(request)) => {
+                let range = KeyRange::from_wire(request.key, request.range_end);
+                let next_revision = match request.start_revision {
                     0 => self.revision() + 1,
                     start => start,
                 };
-                assert!(self.watches.insert(create.watch_id, (range, next)).is_none());
-                let created = pb::WatchResponse { created: true, ..self.head(create.watch_id) };
-                self.responses.push_back(created);
+                assert!(self.watches.insert(request.watch_id, (range, next_revision)).is_none());
+                let response = pb::WatchResponse { created: true, ..self.head(request.watch_id) };
+                self.responses.push_back(response);
             }
-            Some(RequestUnion::CancelRequest(cancel)) => {
-                if self.watches.remove(&cancel.watch_id).is_some() {
-                    let ended = pb::WatchResponse { canceled: true, ..self.head(cancel.watch_id) };
-                    self.responses.push_back(ended);
+            Some(RequestUnion::CancelRequest(request)) => {
+                if self.watches.remove(&request.watch_id).is_some() {
+                    let response =
+                        pb::WatchResponse { canceled: true, ..self.head(request.watch_id) };
+                    self.responses.push_back(response);
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
@@ -74,363 +81,476 @@ impl Cluster {
 
     /// Sends up to three events to a watch, or a progress response.
     fn send_events(&mut self, id: i64) {
-        let Some((range, next)) = self.watches.get(&id).cloned() else { return };
-        if next < self.compacted {
+        let Some((range, next_revision)) = self.watches.get(&id).cloned() else { return };
+        if next_revision < self.compacted {
             let compact_revision = self.compacted;
-            let ended = pb::WatchResponse { canceled: true, compact_revision, ..self.head(id) };
-            self.responses.push_back(ended);
+            let response = pb::WatchResponse { canceled: true, compact_revision, ..self.head(id) };
+            self.responses.push_back(response);
             self.watches.remove(&id);
             return;
         }
-        let revisions: Vec<i64> = self.events(&range, next).into_iter().take(3).collect();
-        let event = |n: &i64| {
-            let key = vec![self.keys[*n as usize - 1]].into();
+
+        let revisions: Vec<i64> =
+            self.matching_revisions(&range, next_revision).into_iter().take(3).collect();
+        let event_at = |revision: &i64| {
+            let key = vec![self.keys[*revision as usize - 1]].into();
             Event {
-                kv: Some(KeyValue { key, mod_revision: *n, ..Default::default() }),
+                kv: Some(KeyValue { key, mod_revision: *revision, ..Default::default() }),
                 ..Default::default()
             }
         };
-        let events = revisions.iter().map(event).collect();
-        let next = revisions.last().map_or(next.max(self.revision() + 1), |last| last + 1);
+
+        let events = revisions.iter().map(event_at).collect();
+        let next_revision = revisions
+            .last()
+            .map_or(next_revision.max(self.revision() + 1), |last_revision| last_revision + 1);
         self.responses.push_back(pb::WatchResponse { events, ..self.head(id) });
-        self.watches.insert(id, (range, next));
+        self.watches.insert(id, (range, next_revision));
     }
 }
 
 /// Events that a client has received for one watcher.
 struct ClientWatcher {
     range: KeyRange,
-    /// Start revision: the requested one, or the next revision at the time of the `created`
-    /// response.
-    from: Option<i64>,
+    /// The requested start revision or, without one, the revision after the `created` response.
+    start_revision: Option<i64>,
     revisions: Vec<i64>,
 }
 
 #[derive(Default)]
-struct Client {
+struct SimulatedClient {
     watchers: BTreeMap<i64, ClientWatcher>,
-    /// Watchers of a client that has left the relay and will return.
-    detached: Option<Watchers>,
+    /// The client's watchers while it is detached from the coalescer.
+    detached_watchers: Option<ClientWatchers>,
     next_id: i64,
 }
 
-struct World {
+struct CoalescerSimulation {
     rng: XorShift64,
-    relay: WatchCoalescer,
-    cluster: Cluster,
-    clients: BTreeMap<ClientId, Client>,
+    coalescer: WatchCoalescer,
+    cluster: SimulatedCluster,
+    clients: BTreeMap<ClientId, SimulatedClient>,
     /// Number of watchers that were canceled because their revisions are compacted.
+    // RENAME compacted=compacted_watchers
     compacted: usize,
 }
 
-impl World {
-    fn deliver(&mut self) {
-        for out in self.relay.take_output() {
-            match out {
-                Output::RequestUpstream(ask) => self.cluster.requests.push_back(ask),
-                Output::Respond(client, told) => self.receive(client, &told),
-                Output::Disconnect(client) => panic!("{client} was refused"),
+impl CoalescerSimulation {
+    fn deliver_output(&mut self) {
+        for output in self.coalescer.take_output() {
+            match output {
+                Output::RequestUpstream(request) => self.cluster.requests.push_back(request),
+                Output::Respond(client, response) => self.receive_response(client, &response),
+                Output::Disconnect(client) => panic!("client {client} was disconnected"),
             }
         }
     }
 
-    fn receive(&mut self, client: ClientId, told: &ClientResponse) {
-        let known = self.clients.get_mut(&client).expect("it is a client");
-        let seen = known.watchers.get_mut(&told.head.watch_id).expect("it knows the id");
-        if told.head.created {
-            let next = told.head.header.expect("always").revision + 1;
-            assert!(seen.revisions.is_empty(), "created first");
-            seen.from.get_or_insert(next);
+    fn receive_response(&mut self, client: ClientId, response: &ClientResponse) {
+        let client_state = self.clients.get_mut(&client).expect("the client exists");
+        let watcher =
+            client_state.watchers.get_mut(&response.head.watch_id).expect("the watch ID is known");
+
+        if response.head.created {
+            let next_revision = response.head.header.expect("responses have a header").revision + 1;
+            assert!(watcher.revisions.is_empty(), "events arrived before the created response");
+            watcher.start_revision.get_or_insert(next_revision);
         }
-        if told.head.compact_revision > 0 {
-            let from = seen.from.expect("it was created");
-            assert!(from < told.head.compact_revision, "it never wanted what is gone");
-            known.watchers.remove(&told.head.watch_id);
+
+        if response.head.compact_revision > 0 {
+            let start_revision = watcher.start_revision.expect("the watcher was created");
+            assert!(
+                start_revision < response.head.compact_revision,
+                "canceled a watcher that needs no compacted revision"
+            );
+            client_state.watchers.remove(&response.head.watch_id);
             self.compacted += 1;
             return;
         }
-        let events = pb::WatchResponse::decode(told.events.clone()).expect("events").events;
-        seen.revisions.extend(events.iter().map(revision));
+
+        let events =
+            pb::WatchResponse::decode(response.events.clone()).expect("events are valid").events;
+        watcher.revisions.extend(events.iter().map(revision));
     }
 
-    fn create(&mut self, client: ClientId) {
-        let key = vec![b'a' + self.rng.below(3) as u8];
-        let range_end = if self.rng.below(2) == 0 { vec![] } else { vec![key[0] + 2] };
-        let start_revision = match self.rng.below(2) {
+    fn create_random_watcher(&mut self, client: ClientId) {
+        let key = vec![b'a' + self.rng.next_below(3) as u8];
+        let range_end = if self.rng.next_below(2) == 0 { vec![] } else { vec![key[0] + 2] };
+        let start_revision = match self.rng.next_below(2) {
             0 => 0,
-            _ => 1 + self.rng.below(self.cluster.revision() as u64 + 3) as i64,
+            _ => 1 + self.rng.next_below(self.cluster.revision() as u64 + 3) as i64,
         };
-        let known = self.clients.get_mut(&client).expect("it is a client");
+
+        let client_state = self.clients.get_mut(&client).expect("the client exists");
         let range = KeyRange::from_wire(key.clone().into(), range_end.clone().into());
-        let from = (start_revision != 0).then_some(start_revision);
-        known.watchers.insert(known.next_id, ClientWatcher { range, from, revisions: vec![] });
-        known.next_id += 1;
+        let watcher = ClientWatcher {
+            range,
+            start_revision: (start_revision != 0).then_some(start_revision),
+            revisions: vec![],
+        };
+        client_state.watchers.insert(client_state.next_id, watcher);
+        client_state.next_id += 1;
+
         let key = key.into();
         let range_end = range_end.into();
         let request =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-        self.relay.create(client, request);
+        self.coalescer.create(client, request);
     }
 
-    /// Cancels a client's first watcher, and checks that no earlier event was missing.
-    fn cancel(&mut self, client: ClientId) {
-        let known = self.clients.get_mut(&client).expect("it is a client");
-        let Some((&id, _)) = known.watchers.first_key_value() else { return };
-        self.relay.cancel(client, id);
-        self.deliver();
-        let seen = self.clients.get_mut(&client).and_then(|known| known.watchers.remove(&id));
-        let ClientWatcher { range, from, revisions } = seen.expect("it was there");
-        let wanted = from.map_or(vec![], |from| self.cluster.events(&range, from));
-        assert!(wanted.starts_with(&revisions), "{wanted:?} {revisions:?}");
+    /// Cancels a client's first watcher, and checks that its events so far have no gaps.
+    fn cancel_first_watcher(&mut self, client: ClientId) {
+        let client_state = self.clients.get_mut(&client).expect("the client exists");
+        let Some((&id, _)) = client_state.watchers.first_key_value() else { return };
+        self.coalescer.cancel(client, id);
+        self.deliver_output();
+
+        let watcher = self
+            .clients
+            .get_mut(&client)
+            .and_then(|client_state| client_state.watchers.remove(&id));
+        let ClientWatcher { range, start_revision, revisions } =
+            watcher.expect("the watcher exists");
+        let expected_revisions =
+            start_revision.map_or(vec![], |start| self.cluster.matching_revisions(&range, start));
+        assert!(expected_revisions.starts_with(&revisions), "{expected_revisions:?} {revisions:?}");
     }
 
-    fn step(&mut self) {
-        let client = self.rng.below(4);
-        let is_away = self.clients.get(&client).is_some_and(|known| known.detached.is_some());
-        match self.rng.below(16) {
-            0..4 => self.cluster.keys.push(b'a' + self.rng.below(5) as u8),
+    fn run_random_step(&mut self) {
+        let client = self.rng.next_below(4);
+        let is_detached = self
+            .clients
+            .get(&client)
+            .is_some_and(|client_state| client_state.detached_watchers.is_some());
+
+        match self.rng.next_below(16) {
+            0..4 => self.cluster.keys.push(b'a' + self.rng.next_below(5) as u8),
             4..8 => self.cluster.handle_request(),
             8..10 => {
-                let leg = 1 + self.rng.below(self.relay.last_upstream_watch as u64 + 1) as i64;
-                self.cluster.send_events(leg);
+                let watch_id =
+                    1 + self.rng.next_below(self.coalescer.last_upstream_watch_id as u64 + 1)
+                        as i64;
+                self.cluster.send_events(watch_id);
             }
             10..12 => {
-                if let Some(answer) = self.cluster.responses.pop_front() {
-                    self.relay.handle_response(answer);
+                if let Some(response) = self.cluster.responses.pop_front() {
+                    self.coalescer.handle_response(response);
                 }
             }
-            12 if !is_away => self.create(client),
-            13 if !is_away => self.cancel(client),
-            14 => match self.clients.get_mut(&client).expect("it is a client").detached.take() {
-                Some(watchers) => self.relay.add_client(client, watchers),
+            12 if !is_detached => self.create_random_watcher(client),
+            13 if !is_detached => self.cancel_first_watcher(client),
+            14 => match self
+                .clients
+                .get_mut(&client)
+                .expect("the client exists")
+                .detached_watchers
+                .take()
+            {
+                Some(watchers) => self.coalescer.add_client(client, watchers),
                 None => {
-                    let watchers = self.relay.remove_client(client);
-                    self.clients.get_mut(&client).expect("it is a client").detached =
+                    let watchers = self.coalescer.remove_client(client);
+                    self.clients.get_mut(&client).expect("the client exists").detached_watchers =
                         Some(watchers);
                 }
             },
-            15 => match self.rng.below(16) {
+            15 => match self.rng.next_below(16) {
                 0 | 1 => self.reconnect(),
                 2 => {
-                    let revision = self.rng.below(self.cluster.revision() as u64 + 1) as i64;
+                    let revision = self.rng.next_below(self.cluster.revision() as u64 + 1) as i64;
                     self.cluster.compacted = self.cluster.compacted.max(revision);
                 }
                 _ => {}
             },
             _ => {}
         }
-        self.deliver();
+        self.deliver_output();
     }
 
     fn reconnect(&mut self) {
         let keys = std::mem::take(&mut self.cluster.keys);
-        let compacted = self.cluster.compacted;
-        self.cluster = Cluster { keys, compacted, ..Cluster::default() };
-        self.relay.resume_watches();
+        let compact_revision = self.cluster.compacted;
+        self.cluster =
+            SimulatedCluster { keys, compacted: compact_revision, ..SimulatedCluster::default() };
+        self.coalescer.resume_watches();
     }
 
-    /// Delivers all messages and events.
-    fn deliver_all(&mut self) {
-        for (&client, known) in &mut self.clients {
-            if let Some(watchers) = known.detached.take() {
-                self.relay.add_client(client, watchers);
+    /// Reattaches all clients, and delivers all outstanding messages and events.
+    fn run_until_synced(&mut self) {
+        for (&client, client_state) in &mut self.clients {
+            if let Some(watchers) = client_state.detached_watchers.take() {
+                self.coalescer.add_client(client, watchers);
             }
         }
+
         // Each round sends one batch to every watch, so this suffices for the longest history.
         for _ in 0..self.cluster.keys.len() + 8 {
-            self.deliver();
+            self.deliver_output();
             while !self.cluster.requests.is_empty() {
                 self.cluster.handle_request();
             }
-            let legs: Vec<i64> = self.cluster.watches.keys().copied().collect();
-            legs.into_iter().for_each(|leg| self.cluster.send_events(leg));
-            while let Some(answer) = self.cluster.responses.pop_front() {
-                self.relay.handle_response(answer);
+            let watch_ids: Vec<i64> = self.cluster.watches.keys().copied().collect();
+            for watch_id in watch_ids {
+                self.cluster.send_events(watch_id);
+            }
+            while let Some(response) = self.cluster.responses.pop_front() {
+                self.coalescer.handle_response(response);
             }
         }
-        self.deliver();
+        self.deliver_output();
     }
 }
 
 #[test]
-fn every_watcher_sees_its_events_once_and_in_order() {
-    let mut shared = 0;
-    let mut compacted = 0;
+fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
+    let mut shared_count = 0;
+    let mut compacted_count = 0;
     for seed in 1..=gate_or_soak(500, 2_000) {
-        let clients = (0..4).map(|n| (n, Client::default())).collect();
-        let relay = WatchCoalescer::default();
+        let clients = (0..4).map(|client_id| (client_id, SimulatedClient::default())).collect();
+        let coalescer = WatchCoalescer::default();
         let rng = XorShift64(seed);
-        let cluster = Cluster::default();
-        let mut world = World { rng, relay, cluster, clients, compacted: 0 };
-        (0..300).for_each(|_| world.step());
-        world.deliver_all();
-        for (client, known) in &world.clients {
-            for (id, seen) in &known.watchers {
-                let wanted = world.cluster.events(&seen.range, seen.from.expect("created"));
-                assert_eq!(seen.revisions, wanted, "seed {seed}, client {client}, watcher {id}");
+        let cluster = SimulatedCluster::default();
+        let mut simulation = CoalescerSimulation { rng, coalescer, cluster, clients, compacted: 0 };
+
+        for _ in 0..300 {
+            simulation.run_random_step();
+        }
+        simulation.run_until_synced();
+
+        for (client, client_state) in &simulation.clients {
+            for (id, watcher) in &client_state.watchers {
+                let start_revision = watcher.start_revision.expect("the watcher was created");
+                let expected_revisions =
+                    simulation.cluster.matching_revisions(&watcher.range, start_revision);
+                assert_eq!(
+                    watcher.revisions, expected_revisions,
+                    "seed {seed}, client {client}, watcher {id}"
+                );
             }
         }
-        // All watchers have caught up, so equal ones share one upstream watch.
-        let (watchers, legs) = world.relay.counts();
-        let standing: usize =
-            world.relay.upstream_watches.values().map(|leg| leg.watchers.len()).sum();
-        assert_eq!(watchers, standing, "seed {seed}");
-        assert_eq!(legs, world.relay.by_sharing_key.len(), "seed {seed}");
-        assert_eq!(legs, world.cluster.watches.len(), "seed {seed}");
-        shared += watchers - legs;
-        compacted += world.compacted;
+
+        // All watchers have caught up, so identical watchers share one upstream watch.
+        let (watcher_count, upstream_count) = simulation.coalescer.counts();
+        let attached_count: usize =
+            simulation.coalescer.upstream_watches.values().map(|watch| watch.watchers.len()).sum();
+        assert_eq!(watcher_count, attached_count, "seed {seed}");
+        assert_eq!(upstream_count, simulation.coalescer.by_sharing_key.len(), "seed {seed}");
+        assert_eq!(upstream_count, simulation.cluster.watches.len(), "seed {seed}");
+
+        shared_count += watcher_count - upstream_count;
+        compacted_count += simulation.compacted;
     }
-    let least = gate_or_soak(200, 1_000);
-    assert!(shared > least && compacted > least, "{shared} {compacted}");
-}
 
-fn create(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.into(), watch_id, ..Default::default() }
-}
-
-fn take_responses(relay: &mut WatchCoalescer) -> Vec<(ClientId, ClientResponse)> {
-    let told = |out| match out {
-        Output::Respond(client, told) => Some((client, told)),
-        Output::RequestUpstream(_) | Output::Disconnect(_) => None,
-    };
-    relay.take_output().into_iter().filter_map(told).collect()
-}
-
-#[test]
-fn ids_are_the_wanted_ones_and_a_taken_one_is_refused() {
-    let mut relay = WatchCoalescer::default();
-    for wanted in [0, 1, 0, 7, 7] {
-        relay.create(5, create("a", wanted));
-    }
-    relay.handle_response(pb::WatchResponse { created: true, watch_id: 1, ..Default::default() });
-    let told = take_responses(&mut relay);
-    let ids: Vec<i64> = told.iter().map(|(_, told)| told.head.watch_id).collect();
-    assert_eq!(ids, [NO_WATCH, 0, 1, 2, 7]);
-    assert_eq!(
-        (told[0].1.head.canceled, told[0].1.head.cancel_reason.as_str()),
-        (true, DUPLICATE_ID)
+    // Make sure that the random runs exercised both sharing and compaction.
+    let min_count = gate_or_soak(200, 1_000);
+    assert!(
+        shared_count > min_count && compacted_count > min_count,
+        "{shared_count} {compacted_count}"
     );
 }
 
+fn create_request(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { key: key.into(), watch_id, ..Default::default() }
+}
+
+fn take_responses(coalescer: &mut WatchCoalescer) -> Vec<(ClientId, ClientResponse)> {
+    let into_response = |output| match output {
+        Output::Respond(client, response) => Some((client, response)),
+        Output::RequestUpstream(_) | Output::Disconnect(_) => None,
+    };
+    coalescer.take_output().into_iter().filter_map(into_response).collect()
+}
+
 #[test]
-fn a_refused_leg_refuses_its_watchers_and_loses_those_that_were_there() {
-    let mut relay = WatchCoalescer::default();
-    relay.create(1, create("a", 0));
-    relay.create(2, create("a", 0));
-    let refusal = pb::WatchResponse {
-        watch_id: NO_WATCH,
+fn create_watcher_honors_requested_id_and_rejects_duplicate_id() {
+    let mut coalescer = WatchCoalescer::default();
+    for requested_id in [0, 1, 0, 7, 7] {
+        coalescer.create(5, create_request("a", requested_id));
+    }
+    coalescer.handle_response(pb::WatchResponse {
+        created: true,
+        watch_id: 1,
+        ..Default::default()
+    });
+
+    let responses = take_responses(&mut coalescer);
+    let ids: Vec<i64> = responses.iter().map(|(_, response)| response.head.watch_id).collect();
+    assert_eq!(ids, [INVALID_WATCH_ID, 0, 1, 2, 7]);
+    let (_, rejection) = &responses[0];
+    assert!(rejection.head.canceled);
+    assert_eq!(rejection.head.cancel_reason, DUPLICATE_ID_MESSAGE);
+}
+
+#[test]
+fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_clients() {
+    let mut coalescer = WatchCoalescer::default();
+    coalescer.create(1, create_request("a", 0));
+    coalescer.create(2, create_request("a", 0));
+    let rejection = pb::WatchResponse {
+        watch_id: INVALID_WATCH_ID,
         created: true,
         canceled: true,
         cancel_reason: "no".to_owned(),
         ..Default::default()
     };
-    relay.handle_response(refusal.clone());
-    let refused = take_responses(&mut relay);
-    assert_eq!(refused.len(), 2);
-    assert!(refused.iter().all(|(_, told)| told.head.watch_id == NO_WATCH && told.head.created));
 
-    relay.create(1, create("a", 0));
-    relay.handle_response(pb::WatchResponse { created: true, watch_id: 2, ..Default::default() });
-    relay.take_output();
-    // A new stream refuses the watch, so the client must reconnect to learn the reason.
-    relay.resume_watches();
-    relay.handle_response(refusal);
-    let out = relay.take_output();
-    assert!(matches!(out[..], [Output::RequestUpstream(_), Output::Disconnect(1)]), "{out:?}");
-    assert_eq!(relay.counts(), (0, 0));
+    coalescer.handle_response(rejection.clone());
+    let responses = take_responses(&mut coalescer);
+    assert_eq!(responses.len(), 2);
+    assert!(
+        responses.iter().all(
+            |(_, response)| response.head.watch_id == INVALID_WATCH_ID && response.head.created
+        )
+    );
+
+    coalescer.create(1, create_request("a", 0));
+    coalescer.handle_response(pb::WatchResponse {
+        created: true,
+        watch_id: 2,
+        ..Default::default()
+    });
+    coalescer.take_output();
+
+    // The watch is rejected on a new stream, so the client must reconnect to learn the reason.
+    coalescer.resume_watches();
+    coalescer.handle_response(rejection);
+    let output = coalescer.take_output();
+    assert!(
+        matches!(output[..], [Output::RequestUpstream(_), Output::Disconnect(1)]),
+        "{output:?}"
+    );
+    assert_eq!(coalescer.counts(), (0, 0));
 }
 
 #[test]
-fn a_new_watcher_is_checked_by_the_cluster_although_an_equal_watch_runs() {
-    let mut relay = WatchCoalescer::default();
-    let created = pb::WatchResponse { watch_id: 1, created: true, ..Default::default() };
-    relay.create(1, create("secret", 0));
-    relay.handle_response(created.clone());
-    assert_eq!(take_responses(&mut relay).len(), 1);
-    relay.create(2, pb::WatchCreateRequest { start_revision: 9, ..create("secret", 0) });
-    assert!(take_responses(&mut relay).is_empty());
-    relay.handle_response(pb::WatchResponse { watch_id: NO_WATCH, canceled: true, ..created });
-    assert!(matches!(take_responses(&mut relay).as_slice(), [(2, told)] if told.head.canceled));
+fn new_watcher_is_authorized_by_cluster_even_if_identical_watch_exists() {
+    let mut coalescer = WatchCoalescer::default();
+    let created_response = pb::WatchResponse { watch_id: 1, created: true, ..Default::default() };
+    coalescer.create(1, create_request("secret", 0));
+    coalescer.handle_response(created_response.clone());
+    assert_eq!(take_responses(&mut coalescer).len(), 1);
+
+    coalescer
+        .create(2, pb::WatchCreateRequest { start_revision: 9, ..create_request("secret", 0) });
+    assert!(take_responses(&mut coalescer).is_empty());
+
+    coalescer.handle_response(pb::WatchResponse {
+        watch_id: INVALID_WATCH_ID,
+        canceled: true,
+        ..created_response
+    });
+    let responses = take_responses(&mut coalescer);
+    assert!(matches!(responses.as_slice(), [(2, response)] if response.head.canceled));
 }
 
 #[test]
-fn only_who_asks_for_fragments_gets_them() {
-    let mut relay = WatchCoalescer::default();
-    relay.create(1, pb::WatchCreateRequest { fragment: true, ..create("a", 0) });
-    relay.create(2, create("a", 0));
-    relay.handle_response(pb::WatchResponse { created: true, watch_id: 1, ..Default::default() });
-    take_responses(&mut relay);
+fn watch_response_is_fragmented_only_for_clients_that_allow_it() {
+    let mut coalescer = WatchCoalescer::default();
+    coalescer.create(1, pb::WatchCreateRequest { fragment: true, ..create_request("a", 0) });
+    coalescer.create(2, create_request("a", 0));
+    coalescer.handle_response(pb::WatchResponse {
+        created: true,
+        watch_id: 1,
+        ..Default::default()
+    });
+    take_responses(&mut coalescer);
+
     let value = Bytes::from(vec![7; 1 << 20]);
-    let event = |n| Event {
-        kv: Some(KeyValue { mod_revision: n, value: value.clone(), ..Default::default() }),
+    let event_at = |revision| Event {
+        kv: Some(KeyValue { mod_revision: revision, value: value.clone(), ..Default::default() }),
         ..Default::default()
     };
-    let events: Vec<Event> = (1..=4).map(event).collect();
+    let events: Vec<Event> = (1..=4).map(event_at).collect();
     let response = pb::WatchResponse { watch_id: 1, events: events.clone(), ..Default::default() };
-    relay.handle_response(response);
-    let mut got: BTreeMap<ClientId, (Vec<bool>, Vec<u8>)> = BTreeMap::new();
-    for (client, told) in take_responses(&mut relay) {
-        let (fragments, bytes) = got.entry(client).or_default();
-        fragments.push(told.head.fragment);
-        bytes.extend_from_slice(&told.events);
+    coalescer.handle_response(response);
+
+    let mut fragment_flags: BTreeMap<ClientId, Vec<bool>> = BTreeMap::new();
+    let mut event_bytes: BTreeMap<ClientId, Vec<u8>> = BTreeMap::new();
+    for (client, response) in take_responses(&mut coalescer) {
+        fragment_flags.entry(client).or_default().push(response.head.fragment);
+        event_bytes.entry(client).or_default().extend_from_slice(&response.events);
     }
-    assert_eq!(got[&1].0, [true, true, true, false]);
-    assert_eq!(got[&2].0, [false]);
-    let all = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
-    assert!(got[&1].1 == got[&2].1 && got[&1].1 == all);
+
+    assert_eq!(fragment_flags[&1], [true, true, true, false]);
+    assert_eq!(fragment_flags[&2], [false]);
+    let expected_bytes = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
+    assert!(event_bytes[&1] == expected_bytes && event_bytes[&2] == expected_bytes);
 }
 
 #[test]
-fn a_compacted_watch_is_canceled_so_that_progress_requests_are_answered_again() {
-    let mut relay = WatchCoalescer::default();
-    relay.create(1, pb::WatchCreateRequest { start_revision: 2, ..create("a", 0) });
-    let head = pb::WatchResponse { watch_id: 1, ..Default::default() };
-    relay.handle_response(pb::WatchResponse { created: true, ..head.clone() });
-    relay.handle_response(pb::WatchResponse { canceled: true, compact_revision: 5, ..head });
-    let Some(Output::RequestUpstream(last)) = relay.take_output().pop() else {
-        panic!("the cluster gets no request");
+fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
+    let mut coalescer = WatchCoalescer::default();
+    coalescer.create(1, pb::WatchCreateRequest { start_revision: 2, ..create_request("a", 0) });
+    let base_response = pb::WatchResponse { watch_id: 1, ..Default::default() };
+    coalescer.handle_response(pb::WatchResponse { created: true, ..base_response.clone() });
+
+    coalescer.handle_response(pb::WatchResponse {
+        canceled: true,
+        compact_revision: 5,
+        ..base_response
+    });
+
+    let Some(Output::RequestUpstream(last_request)) = coalescer.take_output().pop() else {
+        panic!("expected a request to the cluster");
     };
-    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
-    assert_eq!(last.request_union, Some(cancel));
+    let cancel_request = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
+    assert_eq!(last_request.request_union, Some(cancel_request));
 }
 
 #[test]
-fn a_resumed_watch_starts_at_an_existing_revision_unless_that_is_compacted() {
-    let starts = |relay: &mut WatchCoalescer| -> Vec<i64> {
-        let start = |out| match out {
+fn resumed_watch_starts_one_revision_early_unless_compacted() {
+    let take_start_revisions = |coalescer: &mut WatchCoalescer| -> Vec<i64> {
+        let extract_start_revision = |output| match output {
             Output::RequestUpstream(request) => match request.request_union? {
                 RequestUnion::CreateRequest(create) => Some(create.start_revision),
                 _ => None,
             },
-            other => panic!("the client notices nothing: {other:?}"),
+            output => panic!("unexpected output for the client: {output:?}"),
         };
-        relay.take_output().into_iter().filter_map(start).collect()
+        coalescer.take_output().into_iter().filter_map(extract_start_revision).collect()
     };
-    let head = |revision| Cluster { keys: vec![0; revision], ..Cluster::default() }.head(1);
-    let mut relay = WatchCoalescer::default();
-    relay.create(1, create("a", 0));
-    relay.handle_response(pb::WatchResponse { created: true, ..head(3) });
-    relay.handle_response(head(5));
-    relay.take_output();
-    relay.resume_watches();
-    assert_eq!(starts(&mut relay), [5]);
-    relay.handle_response(pb::WatchResponse { created: true, ..head(6) });
-    relay.handle_response(pb::WatchResponse { canceled: true, compact_revision: 6, ..head(6) });
-    assert_eq!(starts(&mut relay), [6]);
+    let response_at = |revision| {
+        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }.head(1)
+    };
+
+    let mut coalescer = WatchCoalescer::default();
+    coalescer.create(1, create_request("a", 0));
+    coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(3) });
+    coalescer.handle_response(response_at(5));
+    coalescer.take_output();
+
+    coalescer.resume_watches();
+    assert_eq!(take_start_revisions(&mut coalescer), [5]);
+
+    coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(6) });
+    coalescer.handle_response(pb::WatchResponse {
+        canceled: true,
+        compact_revision: 6,
+        ..response_at(6)
+    });
+    assert_eq!(take_start_revisions(&mut coalescer), [6]);
 }
 
 #[test]
-fn progress_of_a_member_that_lags_does_not_set_a_watcher_back() {
-    let head = |revision| Cluster { keys: vec![0; revision], ..Cluster::default() }.head(1);
-    let mut relay = WatchCoalescer::default();
-    let request =
-        pb::WatchCreateRequest { start_revision: 18, progress_notify: true, ..create("a", 0) };
-    relay.create(1, request);
-    relay.handle_response(pb::WatchResponse { created: true, ..head(6) });
-    relay.take_output();
-    for (revision, responses) in [(16, 0), (17, 2)] {
-        relay.handle_response(pb::WatchResponse { watch_id: NO_WATCH, ..head(revision) });
-        relay.handle_response(head(revision));
-        assert_eq!(take_responses(&mut relay).len(), responses);
+fn progress_from_lagging_member_does_not_rewind_watcher() {
+    let response_at = |revision| {
+        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }.head(1)
+    };
+    let mut coalescer = WatchCoalescer::default();
+    let request = pb::WatchCreateRequest {
+        start_revision: 18,
+        progress_notify: true,
+        ..create_request("a", 0)
+    };
+    coalescer.create(1, request);
+    coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(6) });
+    coalescer.take_output();
+
+    for (revision, expected_response_count) in [(16, 0), (17, 2)] {
+        coalescer.handle_response(pb::WatchResponse {
+            watch_id: INVALID_WATCH_ID,
+            ..response_at(revision)
+        });
+        coalescer.handle_response(response_at(revision));
+        assert_eq!(take_responses(&mut coalescer).len(), expected_response_count);
     }
 }
