@@ -1,7 +1,9 @@
-// Library that pauses random threads of a program where a scheduler could. `.ci/jitter` preloads it.
+// Pauses random threads at points where the scheduler could preempt them. `.ci/jitter` preloads
+// this library.
 //
-// A busy machine delays all threads a little. A test that depends on the order of threads fails
-// when one thread is late and the others are not, as in the chaos mode of the rr debugger.
+// A busy machine delays all threads a little. But a test that depends on thread order fails only
+// when one thread is delayed and the others are not. The rr debugger's chaos mode uses the same
+// idea.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -16,26 +18,28 @@
 #include <time.h>
 #include <unistd.h>
 
-// Declares `next`, the function of the C library that this library hides.
+// Declares `next`, a pointer to the libc function that this library overrides.
 #define NEXT(name) \
   static __typeof__(name) *next; \
   if (!next) next = dlsym(RTLD_NEXT, #name)
 
-// Longest pause in microseconds; `MAINSTAY_JITTER_MS` sets it.
-static uint64_t longest_us = 100000;
+// Maximum length of a pause. Set by `MAINSTAY_JITTER_MS`.
+static uint64_t max_pause_us = 100000;
 
-// State of one thread.
+// Per-thread state, initialized by `init_thread_state`.
 static __thread struct {
-  uint64_t random;
-  // The thread pauses at one of `rarity` calls, for up to `pause_us`.
-  uint64_t rarity, pause_us;
-  // The thread does not pause before this time, so that a test is slower by a small factor only.
-  uint64_t calm_until_us;
+  uint64_t rng_state;
+  // Average number of intercepted calls per pause. 0 until the state is initialized.
+  uint64_t calls_per_pause;
+  // Maximum length of a pause of this thread.
+  uint64_t pause_limit_us;
+  // The thread does not pause before this time, which bounds the slowdown of a test.
+  uint64_t no_pause_until_us;
 } self;
 
 __attribute__((constructor)) static void read_environment(void) {
   const char *ms = getenv("MAINSTAY_JITTER_MS");
-  if (ms && atoi(ms) > 0) longest_us = 1000 * (uint64_t)atoi(ms);
+  if (ms && atoi(ms) > 0) max_pause_us = 1000 * (uint64_t)atoi(ms);
 }
 
 static uint64_t now_us(void) {
@@ -46,48 +50,54 @@ static uint64_t now_us(void) {
 }
 
 // Returns a random number below `bound` (SplitMix64).
-static uint64_t below(uint64_t bound) {
-  uint64_t z = self.random += 0x9e3779b97f4a7c15;
+static uint64_t random_below(uint64_t bound) {
+  uint64_t z = self.rng_state += 0x9e3779b97f4a7c15;
   z = (z ^ z >> 30) * 0xbf58476d1ce4e5b9;
   z = (z ^ z >> 27) * 0x94d049bb133111eb;
   return (z ^ z >> 31) % bound;
 }
 
 // Decides how slow the calling thread is. Half of all threads never pause.
-static void choose_pace(void) {
-  self.random = now_us() * 1000003 + (uintptr_t)&self;
-  self.rarity = below(2) ? UINT64_MAX : 1u << 2 * below(5);
-  self.pause_us = 1 + (longest_us >> 2 * below(5));
+static void init_thread_state(void) {
+  self.rng_state = now_us() * 1000003 + (uintptr_t)&self;
+  self.calls_per_pause = random_below(2) ? UINT64_MAX : 1u << 2 * random_below(5);
+  self.pause_limit_us = 1 + (max_pause_us >> 2 * random_below(5));
 }
 
 static void maybe_pause(void) {
-  if (!self.rarity) choose_pace();
-  if (below(self.rarity) || now_us() < self.calm_until_us) return;
-  int error = errno;
-  uint64_t us = below(self.pause_us), began = now_us();
+  if (!self.calls_per_pause) init_thread_state();
+  if (random_below(self.calls_per_pause) || now_us() < self.no_pause_until_us) return;
+
+  int saved_errno = errno;
+  uint64_t us = random_below(self.pause_limit_us);
+  uint64_t start_us = now_us();
   nanosleep(&(struct timespec){us / 1000000, us % 1000000 * 1000}, NULL);
-  // A thread may pause several times in a row, but only for a third of a longer time.
-  uint64_t credit = 6 * longest_us, earliest = began > credit ? began - credit : 0;
-  if (self.calm_until_us < earliest) self.calm_until_us = earliest;
-  self.calm_until_us += 3 * (now_us() - began);
-  errno = error;
+
+  // A thread may pause several times in a row, but in the long run for only a third of the time.
+  uint64_t credit_us = 6 * max_pause_us;
+  uint64_t earliest_us = start_us > credit_us ? start_us - credit_us : 0;
+  if (self.no_pause_until_us < earliest_us) self.no_pause_until_us = earliest_us;
+  self.no_pause_until_us += 3 * (now_us() - start_us);
+  errno = saved_errno;
 }
 
-// Locks, condition variables and parked threads of Rust wait and wake through `syscall`.
+// Rust's locks, condition variables and thread parking make their futex calls through `syscall`.
 long syscall(long number, ...) {
   static long (*next)(long, ...);
   if (!next) next = dlsym(RTLD_NEXT, "syscall");
-  long a[6];
+
+  long args[6];
   va_list list;
   va_start(list, number);
-  for (int i = 0; i < 6; i++) a[i] = va_arg(list, long);
+  for (int i = 0; i < 6; i++) args[i] = va_arg(list, long);
   va_end(list);
-  long result = next(number, a[0], a[1], a[2], a[3], a[4], a[5]);
+
+  long result = next(number, args[0], args[1], args[2], args[3], args[4], args[5]);
   if (number == SYS_futex) maybe_pause();
   return result;
 }
 
-// Defines a function that may pause after the call.
+// Defines a wrapper that calls a libc function and then may pause.
 #define PAUSE_AFTER(type, name, parameters, arguments) \
   type name parameters { \
     NEXT(name); \
@@ -103,7 +113,7 @@ PAUSE_AFTER(int, fsync, (int fd), (fd))
 PAUSE_AFTER(ssize_t, send, (int fd, const void *bytes, size_t n, int flags), (fd, bytes, n, flags))
 PAUSE_AFTER(ssize_t, write, (int fd, const void *bytes, size_t n), (fd, bytes, n))
 PAUSE_AFTER(ssize_t, writev, (int fd, const struct iovec *parts, int n), (fd, parts, n))
-// A new thread of Rust sets its name first, so both threads may be late.
+// A new Rust thread first sets its name, so these two wrappers can delay either child or parent.
 PAUSE_AFTER(int, pthread_setname_np, (pthread_t thread, const char *name), (thread, name))
 PAUSE_AFTER(int, pthread_create,
             (pthread_t *thread, const pthread_attr_t *options, void *(*run)(void *), void *input),

@@ -1,4 +1,4 @@
-# The everyday gate, for each push and pull request. `.ci/run` also needs cgroup v1.
+# Runs `.ci/everyday` on every push and pull request. The full `.ci/run` would also need cgroup v1.
 name: CI
 on:
   push:
@@ -10,7 +10,7 @@ jobs:
   gate:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # The tests make network namespaces and mounts, and install Debian's packages.
+    # The tests create network namespaces and mounts, and install Debian packages.
     container:
       image: rust:trixie
       options: --privileged

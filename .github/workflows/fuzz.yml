@@ -1,4 +1,4 @@
-# Each fuzz target for ten minutes, once a week.
+# Runs each fuzz target for ten minutes, once a week.
 name: Fuzz
 on:
   schedule:

@@ -1,4 +1,5 @@
-# A tag vVERSION builds a release, pushes its image and chart, attests them, and publishes the files.
+# On a vVERSION tag: builds a release, pushes the image and chart, attests the build provenance, and
+# publishes the files.
 #
 # The environment `release` needs the variable IMAGE_REPOSITORY (such as registry.example/team), and
 # the secrets REGISTRY_USER and REGISTRY_PASSWORD.
@@ -13,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     environment: release
     timeout-minutes: 180
-    # Whoever reproduces a release needs the same compiler.
+    # The compiler is pinned, so that the release is reproducible.
     container: rust:1.95.0-bookworm
     env:
       RUSTUP_TOOLCHAIN: 1.95.0
@@ -21,7 +22,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check that the tag names the version
+      - name: Check that the tag matches the crate version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid --package mainstay-etcd | sed 's/.*[@#]//')"
       - name: Install the cross compiler
         run: |
@@ -32,7 +33,7 @@ jobs:
       - run: cargo xtask release --repository "${IMAGE_REPOSITORY:?}"
         env:
           IMAGE_REPOSITORY: ${{ vars.IMAGE_REPOSITORY }}
-      - name: Take the release notes from the changelog
+      - name: Extract the release notes from the changelog
         run: awk '/^## /{sections++; next} sections == 1' CHANGELOG.md >target/packages/notes.md
       - uses: actions/upload-artifact@v5
         with:
@@ -42,7 +43,7 @@ jobs:
             target/packages/release
             target/packages/notes.md
 
-  # A separate job, so that no build script of a dependency runs with the permission to publish.
+  # This is a separate job, so that build scripts of dependencies never have permission to publish.
   publish:
     needs: build
     runs-on: ubuntu-24.04
