@@ -1,17 +1,20 @@
 #!/usr/bin/env bash
-# The etcd processes of this host, identified by their client addresses:
+# Lists the etcd processes on this host with their client URLs:
 #
 #   etcd-processes.sh [URL]
 #
-# One line each: process id, --listen-client-urls, data directory on the host, and the systemd unit or pod it
-# belongs to, separated by tabs. Flags take precedence over ETCD_ variables. With a URL, prints
-# only the process that listens there, and exits with 1 if there is none. ETCD is the name of
-# the binary (default: etcd). Only root can see the processes of other users.
+# Prints one tab-separated line per process: PID, --listen-client-urls, data directory on the host,
+# and systemd unit or pod. Flags take precedence over ETCD_ variables. With a URL, prints only the
+# process that listens on it, and exits with 1 if there is none. ETCD is the name of the binary
+# (default: etcd). Only root can see the processes of other users.
 set -euo pipefail
-program=${ETCD:-etcd} wanted=${1:-} found=1
 
-# The setting of a process, from its flags (one per line) or its environment.
-setting() {
+binary_name=${ETCD:-etcd}
+url_filter=${1:-}
+exit_code=1
+
+# Prints a setting of the current process, from $args or $environment (one item per line).
+read_setting() { # FLAG DEFAULT
   local value variable
   value=$(sed -n "/^--\{0,1\}$1\$/{n;p;}; s/^--\{0,1\}$1=//p" <<<"$args")
   if [ -z "$value" ]; then
@@ -21,30 +24,56 @@ setting() {
   echo "${value:-$2}"
 }
 
-# The host's path of a directory of the process, found by the mounts of both. Fields 3 to 5 of a
-# mount are its device, its path in the file system, and its mount point.
-on_host() {
+# Translates a path in the current process's container to a path on the host, by comparing their
+# mount tables. Fields 3 to 5 of mountinfo are the device, the path within the file system, and the
+# mount point.
+to_host_path() { # PATH
   awk -v path="$1" '
-    function below(top, rest) { return top == "/" || index(rest "/", top "/") == 1 }
-    function move(from, to, rest) { return (to == "/" ? "" : to) substr(rest, from == "/" ? 1 : length(from) + 1) }
-    NR == FNR { if (below($5, path) && length($5) >= length(point)) { point = $5; device = $3; inner = move($5, $4, path) }; next }
-    $3 == device && below($4, inner) && found == "" { found = move($4, $5, inner) }
-    END { print (found == "" ? path " (in the container)" : found) }' "$process/mountinfo" /proc/self/mountinfo
+    function contains(dir, file) {
+      return dir == "/" || index(file "/", dir "/") == 1
+    }
+    function replace_prefix(old, new, file) {
+      return (new == "/" ? "" : new) substr(file, old == "/" ? 1 : length(old) + 1)
+    }
+
+    # Mounts of the container: find the innermost one that contains the path.
+    NR == FNR {
+      if (contains($5, path) && length($5) >= length(mount_point)) {
+        mount_point = $5
+        device = $3
+        device_path = replace_prefix($5, $4, path)
+      }
+      next
+    }
+
+    # Mounts of the host: find the first one that exposes the same directory.
+    $3 == device && contains($4, device_path) && host_path == "" {
+      host_path = replace_prefix($4, $5, device_path)
+    }
+
+    END { print (host_path == "" ? path " (in the container)" : host_path) }
+  ' "$process/mountinfo" /proc/self/mountinfo
 }
 
 for process in /proc/[0-9]*; do
-  [ "$(cat "$process/comm" 2>/dev/null || true)" = "$program" ] || continue
+  [ "$(cat "$process/comm" 2>/dev/null || true)" = "$binary_name" ] || continue
+
   # The process may exit at any moment, and another user's process is unreadable.
   args=$(tr '\0' '\n' 2>/dev/null <"$process/cmdline") || continue
   environment=$(tr '\0' '\n' 2>/dev/null <"$process/environ") || environment=
-  urls=$(setting listen-client-urls http://localhost:2379)
-  [ -z "$wanted" ] || [[ ,$urls, == *",$wanted,"* ]] || continue
-  data=$(setting data-dir "$(setting name default).etcd")
-  [[ $data == /* ]] || data=$(readlink "$process/cwd" || echo ?)/$data
-  # A container has another name for the directory than the host.
-  if [ -d "$process/root$data" ] && [ ! "$process/root$data" -ef "$data" ]; then data=$(on_host "$data"); fi
+  urls=$(read_setting listen-client-urls http://localhost:2379)
+  [ -z "$url_filter" ] || [[ ,$urls, == *",$url_filter,"* ]] || continue
+
+  data_dir=$(read_setting data-dir "$(read_setting name default).etcd")
+  [[ $data_dir == /* ]] || data_dir=$(readlink "$process/cwd" || echo ?)/$data_dir
+  # In a container, the directory may have a different path than on the host.
+  if [ -d "$process/root$data_dir" ] && [ ! "$process/root$data_dir" -ef "$data_dir" ]; then
+    data_dir=$(to_host_path "$data_dir")
+  fi
+
   owner=$(sed -n 's#^[0-9]*:[^:]*:.*/\([^/]*\)$#\1#p' "$process/cgroup" 2>/dev/null | head -n 1 || true)
-  printf '%s\t%s\t%s\t%s\n' "${process#/proc/}" "$urls" "$data" "${owner:--}"
-  found=0
+  printf '%s\t%s\t%s\t%s\n' "${process#/proc/}" "$urls" "$data_dir" "${owner:--}"
+  exit_code=0
 done
-[ -z "$wanted" ] || exit $found
+
+[ -z "$url_filter" ] || exit $exit_code

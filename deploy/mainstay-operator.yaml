@@ -6,8 +6,8 @@ metadata:
   labels:
     app: etcd
     component: etcd-operator
-  # The operator changes the name to `etcd`, as in OpenShift's runbooks, once it knows that this is
-  # not OpenShift. There a pod of that name would displace the member.
+  # The operator renames this pod to `etcd`, the name in OpenShift's runbooks, after verifying that
+  # the cluster is not OpenShift. On OpenShift, a pod with that name would replace the member.
   name: etcd-operator
   namespace: openshift-etcd
 spec:
@@ -52,12 +52,12 @@ spec:
     - mountPath: /var/lib
       mountPropagation: HostToContainer
       name: var-lib
-    # Used to report the error of a revision that does not start.
+    # Used to report why a new revision of the etcd pod fails to start.
     - mountPath: /var/log/pods
       name: logs
       readOnly: true
   hostNetwork: true
-  # A signal restarts a component in seconds, and a new pod takes most of a minute.
+  # Lets the operator restart a component with a signal in seconds. A new pod takes almost a minute.
   hostPID: true
   priority: 2000001000
   priorityClassName: system-node-critical

@@ -1,4 +1,4 @@
-# The static pod that cluster-restore.sh starts: a cluster of one member from
+# The static pod that cluster-restore.sh starts. It restores a single-member cluster from
 # /var/lib/etcd-backup/snapshot.db. Put it on each control plane host as
 # /etc/kubernetes/static-pod-resources/etcd-certs/configmaps/restore-etcd-pod/pod.yaml.
 #
@@ -22,10 +22,11 @@ spec:
     - |
       set -eu
       # The restore is atomic, so a restarted container can safely continue.
-      # A token of its own keeps the members of the lost cluster away from this one.
+      # A unique cluster token prevents members of the old cluster from connecting to this one.
       if [ ! -d /var/lib/etcd/member ]; then
         read -r token </proc/sys/kernel/random/uuid
-        # The revision rises to 10,000 per second since 1970, above all that a client has seen.
+        # Raise the revision to 10,000 times the Unix time, which exceeds any that a client has
+        # seen.
         bump=$(etcdutl snapshot status /var/lib/etcd-backup/snapshot.db -w fields | sed -n 's/^"Revision" : //p')
         bump=$(($(date +%s) * 10000 - bump))
         [ "$bump" -gt 0 ] || bump=1000000000

@@ -1,10 +1,10 @@
-{{/* Names, labels and the layout of the volume are those of Bitnami's chart, so that a release can change charts. */}}
+{{/* Names, labels and the volume layout match Bitnami's chart, so that an existing release can switch charts. */}}
 {{- define "etcd.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-etcd" .Release.Name) (contains "etcd" .Release.Name) -}}
 {{- .Values.fullnameOverride | default $name -}}
 {{- end -}}
 
-{{/* Domain of the pods' names. */}}
+{{/* DNS domain of the pods' host names. */}}
 {{- define "etcd.domain" -}}
 {{ include "etcd.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
@@ -19,7 +19,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: etcd
 {{- end -}}
 
-{{/* Namespace and labels of an object. The labels come last, so that more can follow. */}}
+{{/* Namespace and labels of an object. The labels come last, so that the caller can append more. */}}
 {{- define "etcd.metadata" -}}
 namespace: {{ .Release.Namespace | quote }}
 labels:
@@ -37,7 +37,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end -}}
 
-{{/* Settings of every pod. Service links would set ETCD_PORT and other unknown variables. */}}
+{{/* Settings shared by all pods. Service links would set variables that etcd does not recognize, such as ETCD_PORT. */}}
 {{- define "etcd.pod" -}}
 enableServiceLinks: false
 securityContext: {{ toJson .Values.podSecurityContext }}

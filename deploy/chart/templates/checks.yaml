@@ -1,4 +1,4 @@
-{{- /* Mistakes that values.schema.json cannot name clearly. This template renders no object. */ -}}
+{{- /* Rejects invalid values for which values.schema.json cannot give a clear error. This template renders no object. */ -}}
 {{- $name := include "etcd.name" . }}
 {{- if gt (len $name) 52 }}
 {{- fail (printf "the name %s has more than 52 characters: set fullnameOverride" $name) }}
@@ -41,7 +41,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* Changes that a running cluster would not survive. */}}
+{{- /* Rejects changes that would break a running cluster. */}}
 {{- $spec := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec }}
 {{- if $spec }}
 {{- $wanted := printf ".%s:2380" (include "etcd.domain" .) }}

@@ -7,7 +7,7 @@ metadata:
   {{- include "etcd.metadata" . | nindent 2 }}
 automountServiceAccountToken: false
 ---
-# A pod reads the desired number of members, and which volumes exist.
+# Lets a pod read the desired number of members and find out which volumes exist.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -3,7 +3,7 @@
 {{- $peer := include "etcd.peerScheme" . }}
 {{- $client := include "etcd.clientScheme" . }}
 {{- $password := include "etcd.passwordSecret" . }}
-{{- /* All possible pods are listed, so that a change of replicas restarts none. */}}
+{{- /* All possible pods are listed, so that changing the replica count does not restart any pod. */}}
 {{- $hosts := list }}
 {{- range until 7 }}
 {{- $hosts = append $hosts (printf "%s-%d=%s://%s-%d.%s:2380" $name . $peer $name . $domain) }}
@@ -16,7 +16,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-headless
-  # No pod becomes ready without a quorum.
+  # Pods must start in parallel, because none becomes ready without a quorum.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
@@ -89,7 +89,8 @@ spec:
         - --peer-key-file=/etc/etcd/peer/tls.key
         - --peer-trusted-ca-file=/etc/etcd/peer/ca.crt
         - --peer-client-cert-auth
-        # A peer is authenticated by a name in its certificate. DNS learns the address of a new pod late.
+        # Authenticate peers by the name in their certificate, because DNS lags behind a new pod's
+        # address.
         - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
         - --peer-skip-client-san-verification
         {{- end }}
@@ -128,7 +129,7 @@ spec:
         - {name: client, containerPort: 2379}
         - {name: peer, containerPort: 2380}
         - {name: metrics, containerPort: 2381}
-        # A pod may wait for its cluster for as long as it takes.
+        # A pod may have to wait indefinitely for the rest of its cluster.
         startupProbe:
           httpGet: {path: /livez, port: metrics}
           periodSeconds: 2
@@ -162,7 +163,7 @@ spec:
         {{- end }}
       volumes:
       - {name: tmp, emptyDir: {}}
-      {{- /* 288 is the mode 0440. */}}
+      {{- /* 288 is the file mode 0440 in decimal. */}}
       {{- range $volume, $secret := $secrets }}
       {{- if $secret }}
       - {name: {{ $volume }}-secret, secret: {secretName: {{ quote $secret }}, defaultMode: 288}}

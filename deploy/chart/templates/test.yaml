@@ -1,5 +1,5 @@
 {{- $name := include "etcd.name" . -}}
-# `helm test`: every member answers a linearizable read, which a learner does not.
+# `helm test` checks that every member serves a linearizable read, which a learner cannot.
 apiVersion: v1
 kind: Pod
 metadata:
