@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// tlv encodes one value in DER.
+// tlv encodes a DER value as tag, length and the concatenated parts.
 func tlv(tag byte, parts ...[]byte) []byte {
 	content := slices.Concat(parts...)
 	header := []byte{tag}
@@ -24,7 +24,7 @@ func tlv(tag byte, parts ...[]byte) []byte {
 
 func sequence(parts ...[]byte) []byte { return tlv(0x30, parts...) }
 
-func bits(bytes []byte) []byte { return tlv(3, []byte{0}, bytes) }
+func bitString(bytes []byte) []byte { return tlv(3, []byte{0}, bytes) }
 
 func oid(text string) []byte {
 	var id asn1.ObjectIdentifier
@@ -35,6 +35,7 @@ func oid(text string) []byte {
 		}
 		id = append(id, number)
 	}
+
 	der, err := asn1.Marshal(id)
 	if err != nil {
 		panic(err)
@@ -50,7 +51,7 @@ func integer(number int) []byte {
 	return der
 }
 
-// extension encodes one extension.
+// extension encodes an X.509 extension with the given OID.
 func extension(id string, critical bool, value []byte) []byte {
 	if critical {
 		return sequence(oid(id), tlv(1, []byte{0xff}), tlv(4, value))
@@ -58,30 +59,30 @@ func extension(id string, critical bool, value []byte) []byte {
 	return sequence(oid(id), tlv(4, value))
 }
 
-// An algorithm of signatures, as certificates name it.
+// An algorithm is a signature algorithm with its DER-encoded AlgorithmIdentifier.
 type algorithm struct {
-	name string
-	hash crypto.Hash
-	pss  bool
-	der  []byte
+	name  string
+	hash  crypto.Hash
+	isPSS bool
+	der   []byte
 }
 
-func rsaAlgorithm(name string, hash crypto.Hash, number string) algorithm {
-	return algorithm{name, hash, false, sequence(oid("1.2.840.113549.1.1."+number), tlv(5))}
+func rsaAlgorithm(name string, hash crypto.Hash, oidSuffix string) algorithm {
+	return algorithm{name, hash, false, sequence(oid("1.2.840.113549.1.1."+oidSuffix), tlv(5))}
 }
 
-func pssAlgorithm(hash crypto.Hash, number string, salt int) algorithm {
-	hashed := sequence(oid("2.16.840.1.101.3.4.2."+number), tlv(5))
+func pssAlgorithm(hash crypto.Hash, oidSuffix string, saltLen int) algorithm {
+	hashAlgorithm := sequence(oid("2.16.840.1.101.3.4.2."+oidSuffix), tlv(5))
 	parameters := sequence(
-		tlv(0xa0, hashed),
-		tlv(0xa1, sequence(oid("1.2.840.113549.1.1.8"), hashed)),
-		tlv(0xa2, integer(salt)),
+		tlv(0xa0, hashAlgorithm),
+		tlv(0xa1, sequence(oid("1.2.840.113549.1.1.8"), hashAlgorithm)),
+		tlv(0xa2, integer(saltLen)),
 	)
 	return algorithm{"PSS", hash, true, sequence(oid("1.2.840.113549.1.1.10"), parameters)}
 }
 
-func ecdsaAlgorithm(name string, hash crypto.Hash, number string) algorithm {
-	return algorithm{name, hash, false, sequence(oid("1.2.840.10045.4." + number))}
+func ecdsaAlgorithm(name string, hash crypto.Hash, oidSuffix string) algorithm {
+	return algorithm{name, hash, false, sequence(oid("1.2.840.10045.4." + oidSuffix))}
 }
 
 var (

@@ -4,14 +4,14 @@ import (
 	"slices"
 )
 
-// hosts are names that servers are asked for.
+// hosts are the server names that a client verifies a certificate against.
 var hosts = []string{
 	"a.example", "A.Example", "a.example.", "b.example", "x.b.example", "x.y.b.example",
 	"10.0.0.1", "10.0.0.2", "::1", "[::1]", "::ffff:10.0.0.1", "under_score.example", "localhost",
 	"-a.example", "a..example", "example", "leaf",
 }
 
-// The names of certificates by their kinds.
+// Valid and invalid values for alternative names, name constraints, key usages and policies.
 var (
 	dnsNames = []string{
 		"a.example", "b.example", "*.b.example", "*.example", "*", "*.*.example", "a.*.example",
@@ -56,8 +56,8 @@ var (
 	policies = []string{"2.5.29.32.0", "1.2.3.1", "1.2.3.2", "1.2.3.3"}
 )
 
-// general encodes a random name of one kind.
-func (g *generator) general() []byte {
+// randomGeneralName encodes a GeneralName of a random type.
+func (g *generator) randomGeneralName() []byte {
 	switch g.IntN(9) {
 	case 0, 1:
 		return tlv(0x81, []byte(pick(g, emails...)))
@@ -72,12 +72,12 @@ func (g *generator) general() []byte {
 	}
 }
 
-func (g *generator) names(role string) []byte {
+func (g *generator) randomAltNames(role string) []byte {
 	names := [][]byte{tlv(0x82, []byte("a.example"))}
-	if g.odd("%s has odd names", role) {
+	if g.injectAnomaly("%s has odd names", role) {
 		names = nil
 		for range g.IntN(4) {
-			names = append(names, g.general())
+			names = append(names, g.randomGeneralName())
 		}
 	} else if pick(g, true, false, false) {
 		names = append(names, tlv(0x82, []byte("*.b.example")), tlv(0x87, []byte("\x0a\x00\x00\x01")),
@@ -86,146 +86,157 @@ func (g *generator) names(role string) []byte {
 	return sequence(names...)
 }
 
-// subtrees encodes constraints on names; of some kinds there are several.
-func (g *generator) subtrees() []byte {
-	var all [][]byte
+// randomSubtrees encodes one to four name constraints, which may be of the same type.
+func (g *generator) randomSubtrees() []byte {
+	var subtrees [][]byte
 	for range 1 + g.IntN(4) {
 		tag := pick[byte](g, 0x81, 0x82, 0x82, 0x86, 0x87, 0x87)
 		value := pick(g, domains[:8]...)
 		if tag == 0x87 {
 			value = pick(g, networks[:5]...)
 		}
-		if g.malformed("an odd constraint") {
+		if g.injectMalformation("an odd constraint") {
 			value = pick(g, append(slices.Clone(domains), networks...)...)
 			tag = pick[byte](g, 0x81, 0x82, 0x86, 0x87, 0x88)
 		}
-		all = append(all, sequence(tlv(tag, []byte(value))))
+		subtrees = append(subtrees, sequence(tlv(tag, []byte(value))))
 	}
-	return slices.Concat(all...)
+	return slices.Concat(subtrees...)
 }
 
-func (g *generator) constraints() []byte {
-	permitted, excluded := tlv(0xa0, g.subtrees()), tlv(0xa1, g.subtrees())
+func (g *generator) randomNameConstraints() []byte {
+	permitted, excluded := tlv(0xa0, g.randomSubtrees()), tlv(0xa1, g.randomSubtrees())
 	value := pick(g, sequence(permitted), sequence(excluded), sequence(permitted, excluded))
-	if g.malformed("odd constraints") {
+	if g.injectMalformation("odd constraints") {
 		value = pick(g, sequence(), sequence(tlv(0xa0)), sequence(excluded, permitted), tlv(4))
 	}
 	return extension("2.5.29.30", pick(g, true, false), value)
 }
 
-func (g *generator) purposes(role string) [][]byte {
-	both := []string{purposes[1], purposes[2]}
-	if g.odd("%s has odd purposes", role) {
-		both = nil
+func (g *generator) randomExtKeyUsage(role string) [][]byte {
+	usageOIDs := []string{purposes[1], purposes[2]}
+	if g.injectAnomaly("%s has odd purposes", role) {
+		usageOIDs = nil
 		for range g.IntN(3) {
-			both = append(both, pick(g, purposes...))
+			usageOIDs = append(usageOIDs, pick(g, purposes...))
 		}
 	} else if pick(g, true, false) {
 		return nil
 	}
-	var all [][]byte
-	for _, purpose := range both {
-		all = append(all, oid(purpose))
+
+	var encodedOIDs [][]byte
+	for _, purpose := range usageOIDs {
+		encodedOIDs = append(encodedOIDs, oid(purpose))
 	}
-	return [][]byte{extension("2.5.29.37", pick(g, true, false), sequence(all...))}
+	return [][]byte{extension("2.5.29.37", pick(g, true, false), sequence(encodedOIDs...))}
 }
 
-// basic makes the two extensions that say what an authority may do.
-func (g *generator) basic(role string) (all [][]byte) {
-	isAuthority := role != "leaf"
-	if g.odd("%s is an authority or none", role) {
-		isAuthority = !isAuthority
+// randomCAExtensions generates the basic constraints and key usage extensions.
+func (g *generator) randomCAExtensions(role string) (extensions [][]byte) {
+	isCA := role != "leaf"
+	if g.injectAnomaly("%s is an authority or none", role) {
+		isCA = !isCA
 	}
+
 	var value [][]byte
-	if isAuthority {
+	if isCA {
 		value = append(value, tlv(1, []byte{0xff}))
 	}
-	if isAuthority && g.odd("%s has a path length", role) || g.malformed("%s has an odd path length", role) {
+	if isCA && g.injectAnomaly("%s has a path length", role) || g.injectMalformation("%s has an odd path length", role) {
 		value = append(value, pick(g, integer(0), integer(0), integer(1), integer(2), integer(-1)))
 	}
-	if (isAuthority || pick(g, true, false)) && !g.odd("%s has no basic constraints", role) {
-		all = append(all, extension("2.5.29.19", true, sequence(value...)))
+	if (isCA || pick(g, true, false)) && !g.injectAnomaly("%s has no basic constraints", role) {
+		extensions = append(extensions, extension("2.5.29.19", true, sequence(value...)))
 	}
+
 	usage := [][]byte{tlv(3, []byte{1, 6}), tlv(3, []byte{0, 0xff}), tlv(3, []byte{0})}
-	if !isAuthority {
+	if !isCA {
 		usage = append(usage, tlv(3, []byte{5, 0xa0}))
 	}
-	if g.malformed("%s has an odd key usage", role) {
+	if g.injectMalformation("%s has an odd key usage", role) {
 		usage = [][]byte{tlv(3, []byte{7, 0x80}), tlv(3, []byte{7, 0x81}), tlv(3), tlv(3, []byte{2, 4})}
 	}
 	if pick(g, true, false) {
-		all = append(all, extension("2.5.29.15", true, pick(g, usage...)))
+		extensions = append(extensions, extension("2.5.29.15", true, pick(g, usage...)))
 	}
-	return all
+	return extensions
 }
 
-// policies makes extensions that matter when one of them demands explicit policies.
-func (g *generator) policies() (all [][]byte) {
-	some := func() []byte {
-		var all [][]byte
+// randomPolicyExtensions generates the policy extensions, which affect verification only if a
+// certificate in the chain requires an explicit policy.
+func (g *generator) randomPolicyExtensions() (extensions [][]byte) {
+	randomPolicies := func() []byte {
+		var subset [][]byte
 		for _, policy := range policies {
 			if pick(g, true, false) {
-				all = append(all, sequence(oid(policy)))
+				subset = append(subset, sequence(oid(policy)))
 			}
 		}
-		return sequence(all...)
+		return sequence(subset...)
 	}
+
 	if pick(g, true, true, true, false) {
-		all = append(all, extension("2.5.29.32", false, some()))
+		extensions = append(extensions, extension("2.5.29.32", false, randomPolicies()))
 	}
+
 	if pick(g, true, false, false) {
 		pair := sequence(oid(pick(g, policies[1:]...)), oid(pick(g, policies[1:]...)))
-		if g.odd("a mapping of any policy") {
+		if g.injectAnomaly("a mapping of any policy") {
 			pair = sequence(oid(policies[0]), oid(policies[1]))
 		}
-		all = append(all, extension("2.5.29.33", true, sequence(pair)))
+		extensions = append(extensions, extension("2.5.29.33", true, sequence(pair)))
 	}
-	number := byte(g.IntN(3))
+
+	skipCerts := byte(g.IntN(3))
 	if pick(g, true, false) {
-		value := pick(g, tlv(0x80, []byte{number}), tlv(0x81, []byte{number}))
-		all = append(all, extension("2.5.29.36", true, sequence(value)))
+		value := pick(g, tlv(0x80, []byte{skipCerts}), tlv(0x81, []byte{skipCerts}))
+		extensions = append(extensions, extension("2.5.29.36", true, sequence(value)))
 	}
 	if pick(g, true, false, false) {
-		all = append(all, extension("2.5.29.54", true, integer(int(number))))
+		extensions = append(extensions, extension("2.5.29.54", true, integer(int(skipCerts))))
 	}
-	return all
+	return extensions
 }
 
-func (g *generator) extensions(role string, own, signer *node) [][]byte {
-	all := append(g.basic(role), g.purposes(role)...)
-	if role == "leaf" || g.odd("%s has names", role) {
-		if !g.odd("%s has no names", role) {
-			all = append(all, extension("2.5.29.17", pick(g, true, false), g.names(role)))
+func (g *generator) randomExtensions(role string, cert, signer *chainCert) [][]byte {
+	extensions := append(g.randomCAExtensions(role), g.randomExtKeyUsage(role)...)
+	if role == "leaf" || g.injectAnomaly("%s has names", role) {
+		if !g.injectAnomaly("%s has no names", role) {
+			extensions = append(extensions, extension("2.5.29.17", pick(g, true, false), g.randomAltNames(role)))
 		}
 	}
+
 	if pick(g, true, true, false) {
-		all = append(all, extension("2.5.29.14", false, tlv(4, own.id)))
+		extensions = append(extensions, extension("2.5.29.14", false, tlv(4, cert.id)))
 	}
 	if pick(g, true, true, false) {
 		id := signer.id
-		if g.odd("%s has another key identifier", role) {
+		if g.injectAnomaly("%s has another key identifier", role) {
 			id = []byte("another")
 		}
-		all = append(all, extension("2.5.29.35", false, sequence(tlv(0x80, id))))
+		extensions = append(extensions, extension("2.5.29.35", false, sequence(tlv(0x80, id))))
 	}
-	if g.Float64() < 4*g.rate {
-		g.story = append(g.story, role+" has constraints")
-		all = append(all, g.constraints())
+
+	if g.Float64() < 4*g.anomalyRate {
+		g.anomalies = append(g.anomalies, role+" has constraints")
+		extensions = append(extensions, g.randomNameConstraints())
 	}
-	if g.odd("%s has policies", role) {
-		all = append(all, g.policies()...)
-		// Policies only matter together.
-		g.rate = max(g.rate, 0.3)
+	if g.injectAnomaly("%s has policies", role) {
+		extensions = append(extensions, g.randomPolicyExtensions()...)
+		// Policies interact across certificates, so make them likely in the rest of the chain.
+		g.anomalyRate = max(g.anomalyRate, 0.3)
 	}
-	if g.malformed("%s has an odd extension", role) {
-		all = append(all, pick(g,
+
+	if g.injectMalformation("%s has an odd extension", role) {
+		extensions = append(extensions, pick(g,
 			extension("1.2.3.4", true, nil), extension("1.2.3.4", false, nil),
-			extension("2.5.29.99", true, nil), extension("2.5.29.14", true, tlv(4, own.id)),
+			extension("2.5.29.99", true, nil), extension("2.5.29.14", true, tlv(4, cert.id)),
 			extension("2.5.29.31", false, tlv(5)), extension("1.3.6.1.5.5.7.1.1", false, tlv(5)),
 			extension("1.3.6.1.5.5.7.1.1", true, sequence()), extension("2.5.29.31", true, sequence()),
 			extension("2.5.29.17", false, sequence()), extension("2.5.29.19", false, tlv(4)),
 		))
 	}
-	g.Shuffle(len(all), func(a, b int) { all[a], all[b] = all[b], all[a] })
-	return all
+
+	g.Shuffle(len(extensions), func(a, b int) { extensions[a], extensions[b] = extensions[b], extensions[a] })
+	return extensions
 }

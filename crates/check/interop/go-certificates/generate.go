@@ -9,91 +9,96 @@ import (
 	"time"
 )
 
-// made is one question for both judges.
-type made struct {
-	purpose string
-	host    string
-	now     time.Time
-	trusted [][]byte
-	shown   [][]byte
+// A chainCase is one input for certificate verification by both Go and Mainstay.
+type chainCase struct {
+	purpose   string
+	host      string
+	now       time.Time
+	trusted   [][]byte
+	presented [][]byte
 }
 
-// A generator makes one case.
+// A generator builds one random chainCase.
 type generator struct {
 	*rand.Rand
 	keys []*key
 	now  time.Time
-	// rate is how often something is odd.
-	rate  float64
-	story []string
+	// anomalyRate is the probability of each possible anomaly.
+	anomalyRate float64
+	// anomalies describes what is unusual about the case.
+	anomalies []string
 }
 
-// A node is a certificate that can stand above others.
-type node struct {
+// A chainCert is a generated certificate, with the data needed to issue others from it.
+type chainCert struct {
 	der     []byte
 	subject []byte
 	key     *key
 	id      []byte
 }
 
-// odd tells whether something is to be odd, and notes it.
-func (g *generator) odd(format string, arguments ...any) bool {
-	if g.Float64() >= g.rate {
+// injectAnomaly randomly decides whether to inject an anomaly, and if so records its description.
+func (g *generator) injectAnomaly(format string, arguments ...any) bool {
+	if g.Float64() >= g.anomalyRate {
 		return false
 	}
-	g.story = append(g.story, fmt.Sprintf(format, arguments...))
+	g.anomalies = append(g.anomalies, fmt.Sprintf(format, arguments...))
 	return true
 }
 
-// malformed is odd for what makes a certificate unreadable. One such certificate decides a case, so
-// there are fewer of them.
-func (g *generator) malformed(format string, arguments ...any) bool {
-	return g.IntN(6) == 0 && g.odd(format, arguments...)
+// injectMalformation is like injectAnomaly, for anomalies that make a certificate unparsable. They
+// are rarer, because a single one determines the result of the whole case.
+func (g *generator) injectMalformation(format string, arguments ...any) bool {
+	return g.IntN(6) == 0 && g.injectAnomaly(format, arguments...)
 }
 
-func pick[T any](g *generator, all ...T) T { return all[g.IntN(len(all))] }
+func pick[T any](g *generator, choices ...T) T { return choices[g.IntN(len(choices))] }
 
-// key returns a usual key mostly.
-func (g *generator) key() *key {
-	if g.odd("an odd key") {
+// randomKey returns a key, which is usually of a common type and size.
+func (g *generator) randomKey() *key {
+	if g.injectAnomaly("an odd key") {
 		k := pick(g, g.keys...)
-		g.story = append(g.story, k.kind)
+		g.anomalies = append(g.anomalies, k.kind)
 		return k
 	}
-	usual := slices.DeleteFunc(slices.Clone(g.keys), func(k *key) bool {
+
+	commonKeys := slices.DeleteFunc(slices.Clone(g.keys), func(k *key) bool {
 		return slices.Contains([]string{"RSA-768", "RSA-1024", "RSA-1025", "P-224"}, k.kind)
 	})
-	return pick(g, usual...)
+	return pick(g, commonKeys...)
 }
 
-// chain makes a chain with its trusted certificates, and what else is shown.
-func (g *generator) chain() *made {
+// randomChain generates the certificates that one side presents and those that the other trusts.
+func (g *generator) randomChain() *chainCase {
 	g.now = time.Date(2026, 12, 23, 5, 52, 41, 0, time.UTC).Add(time.Duration(g.IntN(1000)) * time.Hour)
-	g.rate = pick(g, 0, 0.005, 0.01, 0.02, 0.05)
-	result := &made{purpose: pick(g, "client", "server"), now: g.now}
-	root := g.certificate("root", nil, nil)
-	path := []*node{root}
-	for place := range pick(g, 0, 0, 1, 1, 2, 3) {
-		path = append(path, g.certificate(fmt.Sprintf("between %d", place), path[len(path)-1], nil))
+	g.anomalyRate = pick(g, 0, 0.005, 0.01, 0.02, 0.05)
+	result := &chainCase{purpose: pick(g, "client", "server"), now: g.now}
+
+	root := g.issueCertificate("root", nil, nil)
+	path := []*chainCert{root}
+	for depth := range pick(g, 0, 0, 1, 1, 2, 3) {
+		path = append(path, g.issueCertificate(fmt.Sprintf("between %d", depth), path[len(path)-1], nil))
 	}
-	leaf := g.certificate("leaf", path[len(path)-1], nil)
-	if g.odd("a leaf that signs itself") {
-		leaf = g.certificate("leaf", nil, nil)
+	leaf := g.issueCertificate("leaf", path[len(path)-1], nil)
+	if g.injectAnomaly("a leaf that signs itself") {
+		leaf = g.issueCertificate("leaf", nil, nil)
 		if pick(g, true, false) {
 			root = leaf
 		}
 	}
+
 	result.trusted = append(result.trusted, root.der)
-	others := g.others(path, result)
-	for _, one := range path[1:] {
-		if !g.odd("%s is not shown", "one") {
-			others = append(others, one.der)
+	others := g.addAlternativePaths(path, result)
+	for _, intermediate := range path[1:] {
+		if !g.injectAnomaly("%s is not shown", "one") {
+			others = append(others, intermediate.der)
 		}
 	}
 	g.Shuffle(len(others), func(a, b int) { others[a], others[b] = others[b], others[a] })
-	result.shown = append([][]byte{leaf.der}, others...)
+	result.presented = append([][]byte{leaf.der}, others...)
+
 	result.host = pick(g, hosts...)
-	if !g.odd("another host") {
+	if !g.injectAnomaly("another host") {
 		result.host = "a.example"
 	}
 	g.Shuffle(len(result.trusted), func(a, b int) {
@@ -102,128 +107,141 @@ func (g *generator) chain() *made {
 	return result
 }
 
-// others makes certificates beside the straight path: other ones for the same authorities, by the
-// same or by other signers, trusted or shown.
-func (g *generator) others(path []*node, result *made) (shown [][]byte) {
+// addAlternativePaths generates more certificates for the CAs in path, with the same or different
+// keys and issuers. It adds some to the trusted set of result, and returns those to present.
+func (g *generator) addAlternativePaths(path []*chainCert, result *chainCase) (presented [][]byte) {
 	for range pick(g, 0, 0, 0, 1, 2, 4) {
 		twin := pick(g, path...)
 		key := twin.key
 		if pick(g, true, false) {
-			key = g.key()
+			key = g.randomKey()
 		}
-		signer := pick(g, append([]*node{nil}, path...)...)
-		saved := g.rate
-		g.rate = pick(g, 0, 0.05, 0.3)
-		other := g.certificate("twin", signer, &node{subject: twin.subject, key: key})
-		g.rate = saved
-		g.story = append(g.story, "a twin")
+		signer := pick(g, append([]*chainCert{nil}, path...)...)
+
+		savedRate := g.anomalyRate
+		g.anomalyRate = pick(g, 0, 0.05, 0.3)
+		alternative := g.issueCertificate("twin", signer, &chainCert{subject: twin.subject, key: key})
+		g.anomalyRate = savedRate
+		g.anomalies = append(g.anomalies, "a twin")
 		if pick(g, true, false, false) {
-			result.trusted = append(result.trusted, other.der)
+			result.trusted = append(result.trusted, alternative.der)
 		} else {
-			shown = append(shown, other.der)
+			presented = append(presented, alternative.der)
 		}
 	}
+
 	if pick(g, 0, 0, 0, 1) == 1 {
-		shown = append(shown, path[0].der)
+		presented = append(presented, path[0].der)
 	}
-	if g.odd("a trusted intermediate") {
+	if g.injectAnomaly("a trusted intermediate") {
 		result.trusted = append(result.trusted, pick(g, path...).der)
 	}
-	if g.odd("the root is trusted no more") {
+	if g.injectAnomaly("the root is trusted no more") {
 		result.trusted = result.trusted[1:]
 	}
-	return shown
+	return presented
 }
 
-// certificate makes one certificate, signed by another or by itself. Of twin come subject and key.
-func (g *generator) certificate(role string, signer, twin *node) *node {
-	made := &node{key: g.key(), subject: g.name(role)}
+// issueCertificate generates a certificate issued by signer, or a self-signed one if signer is nil.
+// If twin is not nil, the certificate reuses its subject and key.
+func (g *generator) issueCertificate(role string, signer, twin *chainCert) *chainCert {
+	cert := &chainCert{key: g.randomKey(), subject: g.randomSubject(role)}
 	if twin != nil {
-		made.key, made.subject = twin.key, twin.subject
+		cert.key, cert.subject = twin.key, twin.subject
 	}
-	sum := sha1.Sum(made.key.info)
-	made.id = sum[:]
+	sum := sha1.Sum(cert.key.publicKeyInfo)
+	cert.id = sum[:]
 	if signer == nil {
-		signer = made
+		signer = cert
 	}
+
 	version, versionDER := 3, tlv(0xa0, integer(2))
-	if g.odd("%s has an old version", role) {
+	if g.injectAnomaly("%s has an old version", role) {
 		version = pick(g, 1, 2)
 		versionDER = pick(g, nil, tlv(0xa0, integer(version-1)))
 		if versionDER == nil {
 			version = 1
 		}
 	}
+
 	issuer := signer.subject
-	if g.odd("%s names another issuer", role) {
-		issuer = g.name("somebody")
+	if g.injectAnomaly("%s names another issuer", role) {
+		issuer = g.randomSubject("somebody")
 	}
-	algorithm := g.algorithm(signer.key, role)
-	info := made.key.info
-	if g.malformed("%s has a broken key", role) {
-		info = bytes.Clone(info)
-		info[len(info)-1-g.IntN(30)] ^= 4
+	algorithm := g.randomAlgorithm(signer.key, role)
+	publicKeyInfo := cert.key.publicKeyInfo
+	if g.injectMalformation("%s has a broken key", role) {
+		publicKeyInfo = bytes.Clone(publicKeyInfo)
+		publicKeyInfo[len(publicKeyInfo)-1-g.IntN(30)] ^= 4
 	}
+
 	parts := [][]byte{
-		versionDER, g.serial(role), algorithm.der, issuer, g.validity(role), made.subject, info,
+		versionDER, g.randomSerial(role), algorithm.der, issuer, g.randomValidity(role), cert.subject, publicKeyInfo,
 	}
 	if version == 3 || pick(g, true, false) {
-		parts = append(parts, tlv(0xa3, sequence(g.extensions(role, made, signer)...)))
+		parts = append(parts, tlv(0xa3, sequence(g.randomExtensions(role, cert, signer)...)))
 	}
-	signed := sequence(parts...)
-	signature := signer.key.sign(algorithm.hash, algorithm.pss, signed)
-	if g.odd("%s has a broken signature", role) {
+	tbsCertificate := sequence(parts...)
+
+	signature := signer.key.sign(algorithm.hash, algorithm.isPSS, tbsCertificate)
+	if g.injectAnomaly("%s has a broken signature", role) {
 		signature[len(signature)/2] ^= 1
 	}
-	outer := algorithm.der
-	if g.malformed("%s names two algorithms", role) {
-		outer = ecdsaAlgorithms[1].der
+
+	outerAlgorithm := algorithm.der
+	if g.injectMalformation("%s names two algorithms", role) {
+		outerAlgorithm = ecdsaAlgorithms[1].der
 	}
-	made.der = sequence(signed, outer, bits(signature))
-	if g.malformed("%s has something behind it", role) {
-		made.der = append(made.der, 0)
+	cert.der = sequence(tbsCertificate, outerAlgorithm, bitString(signature))
+	if g.injectMalformation("%s has something behind it", role) {
+		cert.der = append(cert.der, 0)
 	}
-	return made
+	return cert
 }
 
-func (g *generator) algorithm(signer *key, role string) algorithm {
-	var all []algorithm
-	usual := 3
+func (g *generator) randomAlgorithm(signer *key, role string) algorithm {
+	var algorithms []algorithm
+	commonCount := 3
 	switch signer.kind[0] {
 	case 'R':
-		all, usual = rsaAlgorithms, 5
+		algorithms = rsaAlgorithms
+		commonCount = 5
 	case 'P':
-		all = ecdsaAlgorithms
+		algorithms = ecdsaAlgorithms
 	default:
 		return ed25519Algorithm
 	}
-	if g.odd("%s has any algorithm", role) {
-		return pick(g, all...)
+
+	if g.injectAnomaly("%s has any algorithm", role) {
+		return pick(g, algorithms...)
 	}
-	return pick(g, all[:usual]...)
+	return pick(g, algorithms[:commonCount]...)
 }
 
-func (g *generator) serial(role string) []byte {
-	if g.malformed("%s has an odd serial number", role) {
+func (g *generator) randomSerial(role string) []byte {
+	if g.injectMalformation("%s has an odd serial number", role) {
 		return pick(g, integer(0), integer(-5), tlv(2, []byte{0, 5}), tlv(2),
 			tlv(2, bytes.Repeat([]byte{0x7f}, 40)))
 	}
 	return integer(1 + g.IntN(1<<30))
 }
 
-// validity makes dates in one of the forms that there are.
-func (g *generator) validity(role string) []byte {
-	from, until := g.now.Add(-time.Hour), g.now.Add(time.Hour)
-	if g.odd("%s has other dates", role) {
-		from = g.now.Add(time.Duration(g.IntN(5)-2) * time.Second)
-		until = g.now.Add(time.Duration(g.IntN(5)-2) * time.Second)
+// randomValidity generates a validity period, with each date as a UTCTime or a GeneralizedTime.
+func (g *generator) randomValidity(role string) []byte {
+	notBefore := g.now.Add(-time.Hour)
+	notAfter := g.now.Add(time.Hour)
+	if g.injectAnomaly("%s has other dates", role) {
+		notBefore = g.now.Add(time.Duration(g.IntN(5)-2) * time.Second)
+		notAfter = g.now.Add(time.Duration(g.IntN(5)-2) * time.Second)
 	}
-	if g.odd("%s is of another time", role) {
-		year := time.Duration(1+g.IntN(60)) * 366 * 24 * time.Hour
-		from, until = pick(g, from.Add(-2*year), from.Add(year)), pick(g, until.Add(-year), until.Add(year))
+	if g.injectAnomaly("%s is of another time", role) {
+		shift := time.Duration(1+g.IntN(60)) * 366 * 24 * time.Hour
+		notBefore = pick(g, notBefore.Add(-2*shift), notBefore.Add(shift))
+		notAfter = pick(g, notAfter.Add(-shift), notAfter.Add(shift))
 	}
-	date := func(date time.Time) []byte {
-		if g.malformed("%s has an odd date", role) {
+
+	encodeDate := func(date time.Time) []byte {
+		if g.injectMalformation("%s has an odd date", role) {
 			zone := time.FixedZone("", 3600*(g.IntN(5)-2))
 			return pick(g,
 				tlv(23, []byte(date.Format("0601021504Z"))),
@@ -240,15 +258,16 @@ func (g *generator) validity(role string) []byte {
 		}
 		return tlv(23, []byte(date.Format("060102150405Z")))
 	}
-	return sequence(date(from), date(until))
+	return sequence(encodeDate(notBefore), encodeDate(notAfter))
 }
 
-// name makes a subject. Names of the same role are the same, mostly.
-func (g *generator) name(role string) []byte {
+// randomSubject generates a distinguished name. Unless it is malformed, its common name is role.
+func (g *generator) randomSubject(role string) []byte {
 	attribute := func(id string, tag byte, text string) []byte {
 		return tlv(0x31, sequence(oid(id), tlv(tag, []byte(text))))
 	}
-	if g.malformed("%s has an odd name", role) {
+
+	if g.injectMalformation("%s has an odd name", role) {
 		return pick(g,
 			sequence(),
 			sequence(attribute("2.5.4.3", 12, "\xff")),
@@ -265,6 +284,7 @@ func (g *generator) name(role string) []byte {
 			sequence(tlv(0x31)),
 		)
 	}
+
 	tag := pick[byte](g, 12, 19)
 	return sequence(attribute("2.5.4.10", 19, "etcd"), attribute("2.5.4.3", tag, role))
 }

@@ -16,18 +16,19 @@ import (
 	"time"
 )
 
-// A handshakeCase is a handshake between the tested program and Go, in which one side has the key
-// in question. Accepted says whether the handshake succeeds with Go on both sides.
+// A handshakeCase is a handshake between Mainstay and Go in which one side uses the key under test.
+// IsServer and HasKey describe Mainstay's side. Accepted reports whether the handshake succeeds
+// with Go on both sides.
 type handshakeCase struct {
-	Kind     string   `json:"kind"`
-	TLS13    bool     `json:"tls13"`
-	Serves   bool     `json:"serves"`
-	HasKey   bool     `json:"has_key"`
-	Shown    []string `json:"shown"`
-	Key      string   `json:"key"`
-	Trusted  []string `json:"trusted"`
-	Address  string   `json:"address"`
-	Accepted bool     `json:"accepted"`
+	Kind      string   `json:"kind"`
+	TLS13     bool     `json:"tls13"`
+	IsServer  bool     `json:"serves"`
+	HasKey    bool     `json:"has_key"`
+	Presented []string `json:"shown"`
+	Key       string   `json:"key"`
+	Trusted   []string `json:"trusted"`
+	Address   string   `json:"address"`
+	Accepted  bool     `json:"accepted"`
 }
 
 // An identity is a certificate and its private key, both in DER.
@@ -50,81 +51,90 @@ func newIdentity(kind string, signer crypto.Signer) identity {
 		NotBefore:    time.Now().Add(-time.Hour),
 		NotAfter:     time.Now().Add(time.Hour),
 	}
-	der := must(x509.CreateCertificate(rand.Reader, template, template, signer.Public(), anyKey))
-	if private, ok := signer.(*rsa.PrivateKey); ok {
-		return identity{kind, der, x509.MarshalPKCS1PrivateKey(private)}
+	der := must(x509.CreateCertificate(rand.Reader, template, template, signer.Public(), defaultKey))
+	if rsaKey, ok := signer.(*rsa.PrivateKey); ok {
+		return identity{kind, der, x509.MarshalPKCS1PrivateKey(rsaKey)}
 	}
 	return identity{kind, der, must(x509.MarshalPKCS8PrivateKey(signer))}
 }
 
-func identities() []identity {
-	three := must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 2048))
-	wrapped := newIdentity("three primes in PKCS #8", three)
-	wrapped.key = must(x509.MarshalPKCS8PrivateKey(three))
-	damaged := newIdentity("damaged", must(rsa.GenerateKey(rand.Reader, 2048)))
-	damaged.key[len(damaged.key)-1] ^= 1
-	short := newIdentity("three primes", must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 1028)))
-	all := []identity{wrapped, damaged, short}
+func newIdentities() []identity {
+	threePrimeKey := must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 2048))
+	pkcs8Identity := newIdentity("three primes in PKCS #8", threePrimeKey)
+	pkcs8Identity.key = must(x509.MarshalPKCS8PrivateKey(threePrimeKey))
+
+	damagedIdentity := newIdentity("damaged", must(rsa.GenerateKey(rand.Reader, 2048)))
+	damagedIdentity.key[len(damagedIdentity.key)-1] ^= 1
+
+	shortIdentity := newIdentity("three primes", must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 1028)))
+	identities := []identity{pkcs8Identity, damagedIdentity, shortIdentity}
 	for _, k := range newKeys() {
-		all = append(all, newIdentity(k.kind, k.signer))
+		identities = append(identities, newIdentity(k.kind, k.signer))
 	}
-	return all
+	return identities
 }
 
-// handshakes prints each case, and then is the other side for one connection to its address.
-func handshakes() {
+// serveHandshakes prints each case, then accepts one connection and acts as Mainstay's peer on it.
+func serveHandshakes() {
 	listener := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
-	usual := newIdentity("usual", anyKey)
-	for _, odd := range identities() {
-		for n := range 8 {
-			c := handshakeCase{Kind: odd.kind, TLS13: n&1 != 0, Serves: n&2 != 0, HasKey: n&4 != 0}
-			tested, peer := usual, odd
+	defaultIdentity := newIdentity("usual", defaultKey)
+	for _, keyUnderTest := range newIdentities() {
+		for variant := range 8 {
+			c := handshakeCase{Kind: keyUnderTest.kind, TLS13: variant&1 != 0, IsServer: variant&2 != 0, HasKey: variant&4 != 0}
+			tested, peer := defaultIdentity, keyUnderTest
 			if c.HasKey {
-				tested, peer = odd, usual
+				tested, peer = keyUnderTest, defaultIdentity
 			}
-			one, other := connected()
-			go greet(other, peer, tested, c.TLS13, !c.Serves)
-			c.Accepted = greet(one, tested, peer, c.TLS13, c.Serves) == nil
-			c.Shown, c.Trusted = inHex([][]byte{tested.certificate}), inHex([][]byte{peer.certificate})
-			c.Key, c.Address = hex.EncodeToString(tested.key), listener.Addr().String()
+
+			testedConn, peerConn := socketPair()
+			go exchangeByte(peerConn, peer, tested, c.TLS13, !c.IsServer)
+			c.Accepted = exchangeByte(testedConn, tested, peer, c.TLS13, c.IsServer) == nil
+
+			c.Presented = encodeHex([][]byte{tested.certificate})
+			c.Trusted = encodeHex([][]byte{peer.certificate})
+			c.Key = hex.EncodeToString(tested.key)
+			c.Address = listener.Addr().String()
 			must(0, json.NewEncoder(os.Stdout).Encode(c))
-			// The deadline ends this program if the test has failed.
+
+			// The deadline makes this process exit if the test has failed and never connects.
 			must(0, listener.SetDeadline(time.Now().Add(5*time.Minute)))
-			// The tested program sees a failure as a missing greeting.
-			_ = greet(must(listener.Accept()), peer, tested, c.TLS13, !c.Serves)
+			// The Rust test detects a failure by not receiving the byte.
+			_ = exchangeByte(must(listener.Accept()), peer, tested, c.TLS13, !c.IsServer)
 		}
 	}
 }
 
-// greet does one side of a handshake with certificates on both sides, and exchanges a byte.
-func greet(socket net.Conn, own, other identity, tls13, serves bool) error {
+// exchangeByte performs one side of a mutual TLS handshake, then sends and receives one byte.
+func exchangeByte(socket net.Conn, local, peer identity, tls13, isServer bool) error {
 	defer socket.Close()
 	pair, err := tls.X509KeyPair(
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: own.certificate}),
-		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: own.key}))
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: local.certificate}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: local.key}))
 	if err != nil {
 		return err
 	}
-	trusted := x509.NewCertPool()
-	trusted.AddCert(must(x509.ParseCertificate(other.certificate)))
+
+	caPool := x509.NewCertPool()
+	caPool.AddCert(must(x509.ParseCertificate(peer.certificate)))
 	config := &tls.Config{
 		Certificates: []tls.Certificate{pair},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &pair, nil
 		},
 		ClientAuth: tls.RequireAndVerifyClientCert,
-		ClientCAs:  trusted,
-		RootCAs:    trusted,
+		ClientCAs:  caPool,
+		RootCAs:    caPool,
 		ServerName: "a.example",
 	}
 	if !tls13 {
 		config.MaxVersion = tls.VersionTLS12
 	}
+
 	conn := tls.Client(socket, config)
-	if serves {
+	if isServer {
 		conn = tls.Server(socket, config)
 	}
-	_, written := conn.Write([]byte{1})
-	_, read := conn.Read(make([]byte, 1))
-	return errors.Join(written, read)
+	_, writeErr := conn.Write([]byte{1})
+	_, readErr := conn.Read(make([]byte, 1))
+	return errors.Join(writeErr, readErr)
 }

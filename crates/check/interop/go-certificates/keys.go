@@ -14,47 +14,49 @@ import (
 	"math/big"
 )
 
-// A key signs certificates and stands in them.
+// A key is a key pair that can sign certificates and be their subject key.
 type key struct {
 	kind   string
 	signer crypto.Signer
-	// info is the SubjectPublicKeyInfo.
-	info []byte
+	// publicKeyInfo is the DER-encoded SubjectPublicKeyInfo.
+	publicKeyInfo []byte
 }
 
-// Keys cost far more time than signatures, so all cases share them.
+// newKeys generates keys of every type. All cases share them, because key generation is slow.
 func newKeys() []*key {
 	var keys []*key
-	add := func(kind string, signer crypto.Signer, err error) {
+	addKey := func(kind string, signer crypto.Signer, err error) {
 		if err != nil {
 			panic(err)
 		}
-		info, err := x509.MarshalPKIXPublicKey(signer.Public())
+		publicKeyInfo, err := x509.MarshalPKIXPublicKey(signer.Public())
 		if err != nil {
 			panic(err)
 		}
-		keys = append(keys, &key{kind, signer, info})
+		keys = append(keys, &key{kind, signer, publicKeyInfo})
 	}
+
 	for range 3 {
 		signer, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-		add("P-256", signer, err)
+		addKey("P-256", signer, err)
 	}
 	for _, curve := range []elliptic.Curve{elliptic.P384(), elliptic.P521(), elliptic.P224()} {
 		signer, err := ecdsa.GenerateKey(curve, rand.Reader)
-		add(curve.Params().Name, signer, err)
+		addKey(curve.Params().Name, signer, err)
 	}
 	_, signer, err := ed25519.GenerateKey(rand.Reader)
-	add("Ed25519", signer, err)
+	addKey("Ed25519", signer, err)
 	for _, bits := range []int{1024, 1025, 2048} {
 		signer, err := rsa.GenerateKey(rand.Reader, bits)
-		add("RSA-"+big.NewInt(int64(bits)).String(), signer, err)
+		addKey("RSA-"+big.NewInt(int64(bits)).String(), signer, err)
 	}
 	return append(keys, insecureKey())
 }
 
-// insecureKey is an RSA key of 768 bits, which crypto/rsa does not make.
+// insecureKey builds a 768-bit RSA key, which crypto/rsa refuses to generate.
 func insecureKey() *key {
-	one, exponent := big.NewInt(1), big.NewInt(65537)
+	one := big.NewInt(1)
+	exponent := big.NewInt(65537)
 	for {
 		p, err := rand.Prime(rand.Reader, 384)
 		if err != nil {
@@ -64,36 +66,40 @@ func insecureKey() *key {
 		if err != nil {
 			panic(err)
 		}
+
 		phi := new(big.Int).Mul(new(big.Int).Sub(p, one), new(big.Int).Sub(q, one))
 		d := new(big.Int).ModInverse(exponent, phi)
 		if d == nil || p.Cmp(q) == 0 {
 			continue
 		}
-		public := rsa.PublicKey{N: new(big.Int).Mul(p, q), E: 65537}
-		signer := &rsa.PrivateKey{PublicKey: public, D: d, Primes: []*big.Int{p, q}}
-		info, err := x509.MarshalPKIXPublicKey(&public)
+
+		publicKey := rsa.PublicKey{N: new(big.Int).Mul(p, q), E: 65537}
+		signer := &rsa.PrivateKey{PublicKey: publicKey, D: d, Primes: []*big.Int{p, q}}
+		publicKeyInfo, err := x509.MarshalPKIXPublicKey(&publicKey)
 		if err != nil {
 			panic(err)
 		}
-		return &key{"RSA-768", signer, info}
+		return &key{"RSA-768", signer, publicKeyInfo}
 	}
 }
 
-// sign signs without regard to what is secure.
-func (k *key) sign(hash crypto.Hash, pss bool, message []byte) []byte {
+// sign signs message, even if the key or the hash is insecure.
+func (k *key) sign(hash crypto.Hash, isPSS bool, message []byte) []byte {
 	digest := message
 	if hash != 0 {
 		h := hash.New()
 		h.Write(message)
 		digest = h.Sum(nil)
 	}
+
 	var options crypto.SignerOpts = hash
-	if private, ok := k.signer.(*rsa.PrivateKey); ok && private.N.BitLen() < 1024 {
-		return signPlainly(private, hash, digest)
+	if privateKey, ok := k.signer.(*rsa.PrivateKey); ok && privateKey.N.BitLen() < 1024 {
+		return signPKCS1v15(privateKey, hash, digest)
 	}
-	if pss {
+	if isPSS {
 		options = &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: hash}
 	}
+
 	signature, err := k.signer.Sign(rand.Reader, digest, options)
 	if err != nil {
 		panic(err)
@@ -101,17 +107,19 @@ func (k *key) sign(hash crypto.Hash, pss bool, message []byte) []byte {
 	return signature
 }
 
-// signPlainly is RSASSA-PKCS1-v1_5 for keys that crypto/rsa refuses.
-func signPlainly(private *rsa.PrivateKey, hash crypto.Hash, digest []byte) []byte {
-	last := map[crypto.Hash]byte{crypto.SHA256: 1, crypto.SHA384: 2, crypto.SHA512: 3}[hash]
-	oid := []byte{0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, last}
-	info := sequence(sequence(tlv(6, oid), tlv(5)), tlv(4, digest))
-	size := private.N.BitLen() / 8
+// signPKCS1v15 implements RSASSA-PKCS1-v1_5 for keys that crypto/rsa rejects.
+func signPKCS1v15(privateKey *rsa.PrivateKey, hash crypto.Hash, digest []byte) []byte {
+	oidSuffix := map[crypto.Hash]byte{crypto.SHA256: 1, crypto.SHA384: 2, crypto.SHA512: 3}[hash]
+	oid := []byte{0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, oidSuffix}
+	digestInfo := sequence(sequence(tlv(6, oid), tlv(5)), tlv(4, digest))
+
+	size := privateKey.N.BitLen() / 8
 	encoded := []byte{0, 1}
-	for len(encoded) < size-len(info)-1 {
+	for len(encoded) < size-len(digestInfo)-1 {
 		encoded = append(encoded, 0xff)
 	}
-	encoded = append(append(encoded, 0), info...)
+	encoded = append(append(encoded, 0), digestInfo...)
+
 	number := new(big.Int).SetBytes(encoded)
-	return number.Exp(number, private.D, private.N).FillBytes(make([]byte, size))
+	return number.Exp(number, privateKey.D, privateKey.N).FillBytes(make([]byte, size))
 }

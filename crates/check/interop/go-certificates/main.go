@@ -1,9 +1,9 @@
-// Program certificates makes random certificate chains and lets Go's crypto/tls judge them.
+// Command certificates generates random certificate chains and verifies them with Go's crypto/tls.
 //
 // Arguments are the seed and the number of cases. Each line on standard output is one case in JSON,
-// with all certificates in hexadecimal DER. A seed gives the same cases again, with other keys.
+// with certificates as hex-encoded DER. The same seed produces the same cases, but with new keys.
 //
-// With the argument "handshakes", the program is the other side of handshakes with each kind of key.
+// With the argument "handshakes", it acts as the peer in TLS handshakes with each type of key.
 package main
 
 import (
@@ -16,25 +16,26 @@ import (
 	"strconv"
 )
 
-// A testCase is a chain, what it is shown for, and Go's verdict.
+// A testCase is a chain, the purpose it is presented for, and the result of Go's verification.
 type testCase struct {
-	Number   int      `json:"number"`
-	Purpose  string   `json:"purpose"`
-	Host     string   `json:"host"`
-	Now      int64    `json:"now"`
-	Trusted  []string `json:"trusted"`
-	Shown    []string `json:"shown"`
-	Story    []string `json:"story"`
-	Accepted bool     `json:"accepted"`
-	Why      string   `json:"why"`
+	Number    int      `json:"number"`
+	Purpose   string   `json:"purpose"`
+	Host      string   `json:"host"`
+	Now       int64    `json:"now"`
+	Trusted   []string `json:"trusted"`
+	Presented []string `json:"shown"`
+	Anomalies []string `json:"story"`
+	Accepted  bool     `json:"accepted"`
+	Reason    string   `json:"why"`
 }
 
 func main() {
 	log.SetFlags(0)
 	if len(os.Args) == 2 && os.Args[1] == "handshakes" {
-		handshakes()
+		serveHandshakes()
 		return
 	}
+
 	if len(os.Args) != 3 {
 		log.Fatal("usage: certificates SEED COUNT | certificates handshakes")
 	}
@@ -46,42 +47,44 @@ func main() {
 	if err != nil {
 		log.Fatalf("count: %v", err)
 	}
+
 	keys := newKeys()
 	out := bufio.NewWriter(os.Stdout)
 	encoder := json.NewEncoder(out)
 	for number := range count {
 		g := &generator{Rand: rand.New(rand.NewPCG(seed, uint64(number))), keys: keys}
-		made := g.chain()
-		verdict := judge(made)
+		chain := g.randomChain()
+		verifyErr := verifyChain(chain)
 		err := encoder.Encode(testCase{
-			Number:   number,
-			Purpose:  made.purpose,
-			Host:     made.host,
-			Now:      made.now.Unix(),
-			Trusted:  inHex(made.trusted),
-			Shown:    inHex(made.shown),
-			Story:    g.story,
-			Accepted: verdict == nil,
-			Why:      text(verdict),
+			Number:    number,
+			Purpose:   chain.purpose,
+			Host:      chain.host,
+			Now:       chain.now.Unix(),
+			Trusted:   encodeHex(chain.trusted),
+			Presented: encodeHex(chain.presented),
+			Anomalies: g.anomalies,
+			Accepted:  verifyErr == nil,
+			Reason:    errorMessage(verifyErr),
 		})
 		if err != nil {
 			log.Fatal(err)
 		}
 	}
+
 	if err := out.Flush(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func inHex(all [][]byte) []string {
-	texts := make([]string, 0, len(all))
-	for _, der := range all {
-		texts = append(texts, hex.EncodeToString(der))
+func encodeHex(certificates [][]byte) []string {
+	hexStrings := make([]string, 0, len(certificates))
+	for _, der := range certificates {
+		hexStrings = append(hexStrings, hex.EncodeToString(der))
 	}
-	return texts
+	return hexStrings
 }
 
-func text(err error) string {
+func errorMessage(err error) string {
 	if err == nil {
 		return ""
 	}

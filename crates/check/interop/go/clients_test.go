@@ -1,5 +1,5 @@
-// Package interop drives a running etcd with the Go client and judges what it says.
-// The endpoint comes in INTEROP_ENDPOINT; the Rust tests start the member.
+// Package interop tests a running member with the Go client. A Rust test starts the member and
+// passes its address in INTEROP_ENDPOINT. tests/interop/tls.rs selects some of these tests by name.
 package interop
 
 import (
@@ -21,45 +21,48 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
-// timeout only ends a hang.
+// timeout is generous, because it only guards against hangs.
 const timeout = 240 * time.Second
 
 func endpoint(t *testing.T) string {
-	e := os.Getenv("INTEROP_ENDPOINT")
-	if e == "" {
+	address := os.Getenv("INTEROP_ENDPOINT")
+	if address == "" {
 		t.Fatal("INTEROP_ENDPOINT is not set: a Rust test starts the member and sets it")
 	}
-	return e
+	return address
 }
 
-func client(t *testing.T) *clientv3.Client {
+func newClient(t *testing.T) *clientv3.Client {
 	config := clientv3.Config{Endpoints: []string{endpoint(t)}, DialTimeout: timeout}
-	// Over mutual TLS when a test says with which files.
+
+	// Use mutual TLS if the Rust test provides certificate files.
 	if ca := os.Getenv("INTEROP_CA"); ca != "" {
-		files := transport.TLSInfo{TrustedCAFile: ca, CertFile: os.Getenv("INTEROP_CERT"), KeyFile: os.Getenv("INTEROP_KEY")}
-		tls, err := files.ClientConfig()
+		tlsInfo := transport.TLSInfo{TrustedCAFile: ca, CertFile: os.Getenv("INTEROP_CERT"), KeyFile: os.Getenv("INTEROP_KEY")}
+		tlsConfig, err := tlsInfo.ClientConfig()
 		if err != nil {
 			t.Fatal(err)
 		}
-		config.TLS = tls
+		config.TLS = tlsConfig
 	}
-	c, err := clientv3.New(config)
+
+	client, err := clientv3.New(config)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { c.Close() })
-	return c
+	t.Cleanup(func() { client.Close() })
+	return client
 }
 
-func within(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// Every test has its own part of the key space.
-func prefix(t *testing.T) string { return "/" + t.Name() + "/" }
+// keyPrefix returns a prefix that no other test uses.
+func keyPrefix(t *testing.T) string { return "/" + t.Name() + "/" }
 
+// must returns a function that unwraps a result, and fails the test on an error.
 func must[T any](t *testing.T) func(T, error) T {
 	return func(v T, err error) T {
 		t.Helper()
@@ -71,310 +74,348 @@ func must[T any](t *testing.T) func(T, error) T {
 }
 
 func TestPutGetDelete(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	first := must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "1"))
-	second := must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "2", clientv3.WithPrevKV()))
-	if string(second.PrevKv.Value) != "1" || second.Header.Revision != first.Header.Revision+1 {
-		t.Fatalf("prev %v at %d after %d", second.PrevKv, second.Header.Revision, first.Header.Revision)
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	firstPut := must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"a", "1"))
+	secondPut := must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"a", "2", clientv3.WithPrevKV()))
+	if string(secondPut.PrevKv.Value) != "1" || secondPut.Header.Revision != firstPut.Header.Revision+1 {
+		t.Fatalf("prev %v at %d after %d", secondPut.PrevKv, secondPut.Header.Revision, firstPut.Header.Revision)
 	}
-	got := must[*clientv3.GetResponse](t)(c.Get(ctx, p+"a"))
-	kv := got.Kvs[0]
-	if got.Count != 1 || string(kv.Value) != "2" || kv.Version != 2 || kv.CreateRevision != first.Header.Revision {
-		t.Fatalf("got %v", got)
+
+	getResp := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"a"))
+	kv := getResp.Kvs[0]
+	if getResp.Count != 1 || string(kv.Value) != "2" || kv.Version != 2 || kv.CreateRevision != firstPut.Header.Revision {
+		t.Fatalf("got %v", getResp)
 	}
-	old := must[*clientv3.GetResponse](t)(c.Get(ctx, p+"a", clientv3.WithRev(first.Header.Revision)))
-	if string(old.Kvs[0].Value) != "1" {
-		t.Fatalf("old %v", old)
+
+	historicalResp := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"a", clientv3.WithRev(firstPut.Header.Revision)))
+	if string(historicalResp.Kvs[0].Value) != "1" {
+		t.Fatalf("old %v", historicalResp)
 	}
-	del := must[*clientv3.DeleteResponse](t)(c.Delete(ctx, p, clientv3.WithPrefix(), clientv3.WithPrevKV()))
-	if del.Deleted != 1 || string(del.PrevKvs[0].Value) != "2" {
-		t.Fatalf("del %v", del)
+
+	deleteResp := must[*clientv3.DeleteResponse](t)(client.Delete(ctx, prefix, clientv3.WithPrefix(), clientv3.WithPrevKV()))
+	if deleteResp.Deleted != 1 || string(deleteResp.PrevKvs[0].Value) != "2" {
+		t.Fatalf("del %v", deleteResp)
 	}
-	if n := must[*clientv3.GetResponse](t)(c.Get(ctx, p, clientv3.WithPrefix())).Count; n != 0 {
+	if n := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, clientv3.WithPrefix())).Count; n != 0 {
 		t.Fatalf("%d keys left", n)
 	}
 }
 
 func TestRangeOptions(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
 	for i := 0; i < 25; i++ {
-		must[*clientv3.PutResponse](t)(c.Put(ctx, fmt.Sprintf("%s%02d", p, i), fmt.Sprint(25-i)))
+		must[*clientv3.PutResponse](t)(client.Put(ctx, fmt.Sprintf("%s%02d", prefix, i), fmt.Sprint(25-i)))
 	}
-	page := must[*clientv3.GetResponse](t)(c.Get(ctx, p, clientv3.WithPrefix(), clientv3.WithLimit(10)))
+
+	page := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithLimit(10)))
 	if !page.More || page.Count != 25 || len(page.Kvs) != 10 {
 		t.Fatalf("page more=%v count=%d len=%d", page.More, page.Count, len(page.Kvs))
 	}
-	last := must[*clientv3.GetResponse](t)(c.Get(ctx, p, clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortDescend), clientv3.WithLimit(1)))
-	if string(last.Kvs[0].Key) != p+"24" {
+
+	last := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, clientv3.WithPrefix(),
+		clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortDescend), clientv3.WithLimit(1)))
+	if string(last.Kvs[0].Key) != prefix+"24" {
 		t.Fatalf("last %s", last.Kvs[0].Key)
 	}
-	keys := must[*clientv3.GetResponse](t)(c.Get(ctx, p, clientv3.WithPrefix(), clientv3.WithKeysOnly()))
+
+	keys := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly()))
 	if len(keys.Kvs) != 25 || len(keys.Kvs[3].Value) != 0 {
 		t.Fatalf("keys only %v", keys.Kvs[3])
 	}
-	count := must[*clientv3.GetResponse](t)(c.Get(ctx, p, clientv3.WithPrefix(), clientv3.WithCountOnly()))
+
+	count := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly()))
 	if count.Count != 25 || len(count.Kvs) != 0 {
 		t.Fatalf("count %v", count)
 	}
-	_, err := c.Get(ctx, p, clientv3.WithRev(page.Header.Revision+1000))
+
+	_, err := client.Get(ctx, prefix, clientv3.WithRev(page.Header.Revision+1000))
 	if !errors.Is(err, rpctypes.ErrFutureRev) {
 		t.Fatalf("future: %v", err)
 	}
 }
 
 func TestTxn(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	create := func() *clientv3.TxnResponse {
-		return must[*clientv3.TxnResponse](t)(c.Txn(ctx).
-			If(clientv3.Compare(clientv3.ModRevision(p+"a"), "=", 0)).
-			Then(clientv3.OpPut(p+"a", "x"), clientv3.OpGet(p+"a"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(p+"b", "y")}, nil)).
-			Else(clientv3.OpGet(p + "a")).Commit())
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	createIfAbsent := func() *clientv3.TxnResponse {
+		return must[*clientv3.TxnResponse](t)(client.Txn(ctx).
+			If(clientv3.Compare(clientv3.ModRevision(prefix+"a"), "=", 0)).
+			Then(
+				clientv3.OpPut(prefix+"a", "x"),
+				clientv3.OpGet(prefix+"a"),
+				clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(prefix+"b", "y")}, nil),
+			).
+			Else(clientv3.OpGet(prefix + "a")).Commit())
 	}
-	if r := create(); !r.Succeeded || len(r.Responses) != 3 || r.Responses[1].GetResponseRange().Count != 1 {
-		t.Fatalf("first %v", r)
+
+	if resp := createIfAbsent(); !resp.Succeeded || len(resp.Responses) != 3 || resp.Responses[1].GetResponseRange().Count != 1 {
+		t.Fatalf("first %v", resp)
 	}
-	if r := create(); r.Succeeded || string(r.Responses[0].GetResponseRange().Kvs[0].Value) != "x" {
-		t.Fatalf("second %v", r)
+	if resp := createIfAbsent(); resp.Succeeded || string(resp.Responses[0].GetResponseRange().Kvs[0].Value) != "x" {
+		t.Fatalf("second %v", resp)
 	}
-	_, err := c.Txn(ctx).Then(clientv3.OpPut(p+"d", "1"), clientv3.OpPut(p+"d", "2")).Commit()
+
+	_, err := client.Txn(ctx).Then(clientv3.OpPut(prefix+"d", "1"), clientv3.OpPut(prefix+"d", "2")).Commit()
 	if !errors.Is(err, rpctypes.ErrDuplicateKey) {
 		t.Fatalf("duplicate: %v", err)
 	}
+
 	ops := make([]clientv3.Op, 129)
 	for i := range ops {
-		ops[i] = clientv3.OpPut(fmt.Sprint(p, i), "")
+		ops[i] = clientv3.OpPut(fmt.Sprint(prefix, i), "")
 	}
-	if _, err := c.Txn(ctx).Then(ops...).Commit(); !errors.Is(err, rpctypes.ErrTooManyOps) {
+	if _, err := client.Txn(ctx).Then(ops...).Commit(); !errors.Is(err, rpctypes.ErrTooManyOps) {
 		t.Fatalf("too many: %v", err)
 	}
 }
 
-func TestWatch(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	begin := must[*clientv3.PutResponse](t)(c.Put(ctx, p+"before", "0")).Header.Revision
-	live := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
-	if r := <-live; !r.Created {
-		t.Fatalf("not created: %v", r)
+func TestWatchDeliversLiveAndHistoricalEvents(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	startRev := must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"before", "0")).Header.Revision
+	liveWatch := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
+	if resp := <-liveWatch; !resp.Created {
+		t.Fatalf("not created: %v", resp)
 	}
+
 	for i := 0; i < 100; i++ {
-		must[*clientv3.PutResponse](t)(c.Put(ctx, p+"k", fmt.Sprint(i)))
+		must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"k", fmt.Sprint(i)))
 	}
-	must[*clientv3.DeleteResponse](t)(c.Delete(ctx, p+"k"))
-	collect := func(w clientv3.WatchChan, n int) (events []*clientv3.Event) {
+	must[*clientv3.DeleteResponse](t)(client.Delete(ctx, prefix+"k"))
+
+	collectEvents := func(watch clientv3.WatchChan, n int) (events []*clientv3.Event) {
 		for len(events) < n {
-			r, ok := <-w
-			if !ok || r.Err() != nil {
-				t.Fatalf("watch ended: %v", r.Err())
+			resp, ok := <-watch
+			if !ok || resp.Err() != nil {
+				t.Fatalf("watch ended: %v", resp.Err())
 			}
-			events = append(events, r.Events...)
+			events = append(events, resp.Events...)
 		}
 		return events
 	}
-	events := collect(live, 101)
-	for i, e := range events[:100] {
-		if string(e.Kv.Value) != fmt.Sprint(i) || (i > 0 && string(e.PrevKv.Value) != fmt.Sprint(i-1)) {
-			t.Fatalf("event %d: %v", i, e)
+
+	events := collectEvents(liveWatch, 101)
+	for i, event := range events[:100] {
+		if string(event.Kv.Value) != fmt.Sprint(i) || (i > 0 && string(event.PrevKv.Value) != fmt.Sprint(i-1)) {
+			t.Fatalf("event %d: %v", i, event)
 		}
 	}
 	if events[100].Type != clientv3.EventTypeDelete || string(events[100].PrevKv.Value) != "99" {
 		t.Fatalf("delete %v", events[100])
 	}
-	history := collect(c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithRev(begin)), 102)
-	if string(history[0].Kv.Key) != p+"before" {
+
+	history := collectEvents(client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(startRev)), 102)
+	if string(history[0].Kv.Key) != prefix+"before" {
 		t.Fatalf("history starts with %v", history[0])
 	}
-	only := collect(c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithRev(begin), clientv3.WithFilterPut()), 1)
-	if only[0].Type != clientv3.EventTypeDelete {
-		t.Fatalf("filtered %v", only[0])
+
+	deleteEvents := collectEvents(client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(startRev), clientv3.WithFilterPut()), 1)
+	if deleteEvents[0].Type != clientv3.EventTypeDelete {
+		t.Fatalf("filtered %v", deleteEvents[0])
 	}
 }
 
 func TestWatchProgressAndCompaction(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	watch := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	watch := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	<-watch
-	rev := must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "")).Header.Revision
+	rev := must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"a", "")).Header.Revision
 	<-watch
-	if err := c.RequestProgress(ctx); err != nil {
+
+	if err := client.RequestProgress(ctx); err != nil {
 		t.Fatal(err)
 	}
-	if r := <-watch; !r.IsProgressNotify() || r.Header.Revision < rev {
-		t.Fatalf("progress %v", r)
+	if resp := <-watch; !resp.IsProgressNotify() || resp.Header.Revision < rev {
+		t.Fatalf("progress %v", resp)
 	}
+
 	for i := 0; i < 5; i++ {
-		rev = must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "")).Header.Revision
+		rev = must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"a", "")).Header.Revision
 	}
-	must[*clientv3.CompactResponse](t)(c.Compact(ctx, rev, clientv3.WithCompactPhysical()))
-	r := <-c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithRev(rev-3))
-	if r.CompactRevision != rev || !errors.Is(r.Err(), rpctypes.ErrCompacted) {
-		t.Fatalf("compacted %v %v", r, r.Err())
+	must[*clientv3.CompactResponse](t)(client.Compact(ctx, rev, clientv3.WithCompactPhysical()))
+
+	resp := <-client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(rev-3))
+	if resp.CompactRevision != rev || !errors.Is(resp.Err(), rpctypes.ErrCompacted) {
+		t.Fatalf("compacted %v %v", resp, resp.Err())
 	}
-	if _, err := c.Get(ctx, p+"a", clientv3.WithRev(rev-1)); !errors.Is(err, rpctypes.ErrCompacted) {
+	if _, err := client.Get(ctx, prefix+"a", clientv3.WithRev(rev-1)); !errors.Is(err, rpctypes.ErrCompacted) {
 		t.Fatalf("get: %v", err)
 	}
-	if _, err := c.Compact(ctx, rev); !errors.Is(err, rpctypes.ErrCompacted) {
+	if _, err := client.Compact(ctx, rev); !errors.Is(err, rpctypes.ErrCompacted) {
 		t.Fatalf("compact again: %v", err)
 	}
 }
 
-func TestManyWatchersOneStream(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
+func TestManyWatchersShareOneStream(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
 	var watches []clientv3.WatchChan
 	for i := 0; i < 200; i++ {
-		w := c.Watch(ctx, fmt.Sprint(p, i), clientv3.WithCreatedNotify())
-		<-w
-		watches = append(watches, w)
+		watch := client.Watch(ctx, fmt.Sprint(prefix, i), clientv3.WithCreatedNotify())
+		<-watch
+		watches = append(watches, watch)
 	}
+
 	for i := range watches {
-		must[*clientv3.PutResponse](t)(c.Put(ctx, fmt.Sprint(p, i), fmt.Sprint(i)))
+		must[*clientv3.PutResponse](t)(client.Put(ctx, fmt.Sprint(prefix, i), fmt.Sprint(i)))
 	}
-	for i, w := range watches {
-		if r := <-w; string(r.Events[0].Kv.Value) != fmt.Sprint(i) {
-			t.Fatalf("watch %d: %v", i, r.Events)
+	for i, watch := range watches {
+		if resp := <-watch; string(resp.Events[0].Kv.Value) != fmt.Sprint(i) {
+			t.Fatalf("watch %d: %v", i, resp.Events)
 		}
 	}
 }
 
-func TestLease(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	begun := time.Now()
-	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 600))
-	must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "1", clientv3.WithLease(lease.ID)))
-	alive := must[*clientv3.LeaseKeepAliveResponse](t)(c.KeepAliveOnce(ctx, lease.ID))
-	if alive.TTL != 600 {
-		t.Fatalf("ttl %d", alive.TTL)
+func TestLeaseGrantRenewAndRevoke(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	start := time.Now()
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 600))
+	must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"a", "1", clientv3.WithLease(lease.ID)))
+
+	renewal := must[*clientv3.LeaseKeepAliveResponse](t)(client.KeepAliveOnce(ctx, lease.ID))
+	if renewal.TTL != 600 {
+		t.Fatalf("ttl %d", renewal.TTL)
 	}
-	left := must[*clientv3.LeaseTimeToLiveResponse](t)(c.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys()))
-	least := 598 - int64(time.Since(begun).Seconds())
-	if left.GrantedTTL != 600 || left.TTL > 600 || left.TTL < least || string(left.Keys[0]) != p+"a" {
-		t.Fatalf("left %v", left)
+
+	ttlResp := must[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys()))
+	minTTL := 598 - int64(time.Since(start).Seconds())
+	if ttlResp.GrantedTTL != 600 || ttlResp.TTL > 600 || ttlResp.TTL < minTTL || string(ttlResp.Keys[0]) != prefix+"a" {
+		t.Fatalf("time to live: %v", ttlResp)
 	}
-	found := false
-	for _, l := range must[*clientv3.LeaseLeasesResponse](t)(c.Leases(ctx)).Leases {
-		found = found || l.ID == lease.ID
+
+	isListed := false
+	for _, l := range must[*clientv3.LeaseLeasesResponse](t)(client.Leases(ctx)).Leases {
+		isListed = isListed || l.ID == lease.ID
 	}
-	if !found {
+	if !isListed {
 		t.Fatal("the lease is not listed")
 	}
-	must[*clientv3.LeaseRevokeResponse](t)(c.Revoke(ctx, lease.ID))
-	if n := must[*clientv3.GetResponse](t)(c.Get(ctx, p+"a")).Count; n != 0 {
+
+	must[*clientv3.LeaseRevokeResponse](t)(client.Revoke(ctx, lease.ID))
+	if n := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"a")).Count; n != 0 {
 		t.Fatal("the key outlived its lease")
 	}
-	if _, err := c.Revoke(ctx, lease.ID); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	if _, err := client.Revoke(ctx, lease.ID); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		t.Fatalf("revoke: %v", err)
 	}
-	if _, err := c.KeepAliveOnce(ctx, lease.ID); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	if _, err := client.KeepAliveOnce(ctx, lease.ID); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		t.Fatalf("keep alive: %v", err)
 	}
-	if gone := must[*clientv3.LeaseTimeToLiveResponse](t)(c.TimeToLive(ctx, lease.ID)); gone.TTL != -1 {
-		t.Fatalf("gone: %v", gone)
+	if ttlResp := must[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(ctx, lease.ID)); ttlResp.TTL != -1 {
+		t.Fatalf("time to live after revoke: %v", ttlResp)
 	}
-	if _, err := c.Put(ctx, p+"b", "", clientv3.WithLease(lease.ID)); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	if _, err := client.Put(ctx, prefix+"b", "", clientv3.WithLease(lease.ID)); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		t.Fatalf("put: %v", err)
 	}
 }
 
-func TestLeaseExpires(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	watch := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithFilterPut())
+func TestLeaseExpiryDeletesKeys(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	watch := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithFilterPut())
 	<-watch
-	var granted time.Time
+
+	var grantTime time.Time
 	for {
-		granted = time.Now()
-		lease := clientv3.WithLease(must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 2)).ID)
-		_, err := c.Txn(ctx).Then(clientv3.OpPut(p+"b", "", lease), clientv3.OpPut(p+"a", "", lease)).Commit()
+		grantTime = time.Now()
+		withLease := clientv3.WithLease(must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 2)).ID)
+		_, err := client.Txn(ctx).Then(clientv3.OpPut(prefix+"b", "", withLease), clientv3.OpPut(prefix+"a", "", withLease)).Commit()
 		if err == nil {
 			break
 		}
-		// On a busy machine the lease may expire before it has its keys.
-		if !errors.Is(err, rpctypes.ErrLeaseNotFound) || time.Since(granted) < 2*time.Second {
+		// On a busy machine, the lease may expire before the keys are attached.
+		if !errors.Is(err, rpctypes.ErrLeaseNotFound) || time.Since(grantTime) < 2*time.Second {
 			t.Fatal(err)
 		}
 	}
-	r := <-watch
-	if age := time.Since(granted); age < 2*time.Second {
+
+	resp := <-watch
+	if age := time.Since(grantTime); age < 2*time.Second {
 		t.Fatalf("expired after %v, granted for 2 s", age)
 	}
-	if len(r.Events) != 2 || string(r.Events[0].Kv.Key) != p+"a" || r.Events[1].Type != clientv3.EventTypeDelete {
-		t.Fatalf("events %v", r.Events)
+	if len(resp.Events) != 2 || string(resp.Events[0].Kv.Key) != prefix+"a" || resp.Events[1].Type != clientv3.EventTypeDelete {
+		t.Fatalf("events %v", resp.Events)
 	}
 }
 
-func TestKeepAliveStream(t *testing.T) {
-	c, ctx := client(t), within(t)
-	// The lease outlasts a stall of the machine between two renewals.
-	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 8))
-	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(c.KeepAlive(ctx, lease.ID))
-	begun := time.Now()
-	for time.Since(begun) < 10*time.Second {
-		if r := <-alive; r == nil || r.TTL != 8 {
-			t.Fatalf("keep alive %v", r)
+func TestKeepAliveStreamRenewsLeaseBeyondTTL(t *testing.T) {
+	client, ctx := newClient(t), testContext(t)
+	// The TTL is long enough to survive a machine stall between two renewals.
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 8))
+	renewals := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(ctx, lease.ID))
+
+	start := time.Now()
+	for time.Since(start) < 10*time.Second {
+		if resp := <-renewals; resp == nil || resp.TTL != 8 {
+			t.Fatalf("keep alive %v", resp)
 		}
 	}
 }
 
-func TestMutexAndElection(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	var inside, total int
-	var all sync.WaitGroup
+func TestMutexExcludesOtherSessions(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	var holders, acquisitions int
+	var wg sync.WaitGroup
 	for i := 0; i < 4; i++ {
-		all.Add(1)
+		wg.Add(1)
 		go func() {
-			defer all.Done()
-			s, err := concurrency.NewSession(c, concurrency.WithTTL(600))
+			defer wg.Done()
+			session, err := concurrency.NewSession(client, concurrency.WithTTL(600))
 			if err != nil {
 				t.Error(err)
 				return
 			}
-			defer s.Close()
+			defer session.Close()
+
 			for j := 0; j < 5; j++ {
-				m := concurrency.NewMutex(s, p+"lock")
-				if err := m.Lock(ctx); err != nil {
+				mutex := concurrency.NewMutex(session, prefix+"lock")
+				if err := mutex.Lock(ctx); err != nil {
 					t.Error(err)
 					return
 				}
-				inside++
-				if inside != 1 {
-					t.Errorf("%d inside", inside)
+				holders++
+				if holders != 1 {
+					t.Errorf("%d sessions hold the mutex", holders)
 				}
-				total++
-				inside--
-				if err := m.Unlock(ctx); err != nil {
+				acquisitions++
+				holders--
+				if err := mutex.Unlock(ctx); err != nil {
 					t.Error(err)
 				}
 			}
 		}()
 	}
-	all.Wait()
-	if total != 20 {
-		t.Fatalf("total %d", total)
+
+	wg.Wait()
+	if acquisitions != 20 {
+		t.Fatalf("total %d", acquisitions)
 	}
-	s := must[*concurrency.Session](t)(concurrency.NewSession(c, concurrency.WithTTL(600)))
-	defer s.Close()
-	e := concurrency.NewElection(s, p+"election")
-	if err := e.Campaign(ctx, "me"); err != nil {
+}
+
+func TestElectionCampaignAndResign(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	session := must[*concurrency.Session](t)(concurrency.NewSession(client, concurrency.WithTTL(600)))
+	defer session.Close()
+	election := concurrency.NewElection(session, prefix+"election")
+	if err := election.Campaign(ctx, "me"); err != nil {
 		t.Fatal(err)
 	}
-	if leader := must[*clientv3.GetResponse](t)(e.Leader(ctx)); string(leader.Kvs[0].Value) != "me" {
+	if leader := must[*clientv3.GetResponse](t)(election.Leader(ctx)); string(leader.Kvs[0].Value) != "me" {
 		t.Fatalf("leader %v", leader)
 	}
-	if err := e.Resign(ctx); err != nil {
+	if err := election.Resign(ctx); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestSTM(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	var all sync.WaitGroup
+func TestSTMLosesNoConcurrentIncrements(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	var wg sync.WaitGroup
 	for i := 0; i < 4; i++ {
-		all.Add(1)
+		wg.Add(1)
 		go func() {
-			defer all.Done()
+			defer wg.Done()
 			for j := 0; j < 10; j++ {
-				if _, err := concurrency.NewSTM(c, func(s concurrency.STM) error {
+				if _, err := concurrency.NewSTM(client, func(stm concurrency.STM) error {
 					var n int
-					fmt.Sscan(s.Get(p+"n"), &n)
-					s.Put(p+"n", fmt.Sprint(n+1))
+					fmt.Sscan(stm.Get(prefix+"n"), &n)
+					stm.Put(prefix+"n", fmt.Sprint(n+1))
 					return nil
 				}); err != nil {
 					t.Error(err)
@@ -382,97 +423,107 @@ func TestSTM(t *testing.T) {
 			}
 		}()
 	}
-	all.Wait()
-	if v := must[*clientv3.GetResponse](t)(c.Get(ctx, p+"n")); string(v.Kvs[0].Value) != "40" {
-		t.Fatalf("counted %s", v.Kvs[0].Value)
+
+	wg.Wait()
+	if resp := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"n")); string(resp.Kvs[0].Value) != "40" {
+		t.Fatalf("counted %s", resp.Kvs[0].Value)
 	}
 }
 
-func TestMirror(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
+func TestMirrorSyncsBaseAndUpdates(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
 	for i := 0; i < 1500; i++ {
-		must[*clientv3.PutResponse](t)(c.Put(ctx, fmt.Sprintf("%s%04d", p, i), ""))
+		must[*clientv3.PutResponse](t)(client.Put(ctx, fmt.Sprintf("%s%04d", prefix, i), ""))
 	}
-	s := mirror.NewSyncer(c, p, 0)
-	base, errs := s.SyncBase(ctx)
-	n := 0
-	for r := range base {
-		n += len(r.Kvs)
+
+	syncer := mirror.NewSyncer(client, prefix, 0)
+	base, errs := syncer.SyncBase(ctx)
+	keyCount := 0
+	for resp := range base {
+		keyCount += len(resp.Kvs)
 	}
-	if err := <-errs; err != nil || n != 1500 {
-		t.Fatalf("%d keys, %v", n, err)
+	if err := <-errs; err != nil || keyCount != 1500 {
+		t.Fatalf("%d keys, %v", keyCount, err)
 	}
-	updates := s.SyncUpdates(ctx)
-	must[*clientv3.PutResponse](t)(c.Put(ctx, p+"new", "1"))
-	if r := <-updates; string(r.Events[0].Kv.Key) != p+"new" {
-		t.Fatalf("update %v", r)
+
+	updates := syncer.SyncUpdates(ctx)
+	must[*clientv3.PutResponse](t)(client.Put(ctx, prefix+"new", "1"))
+	if resp := <-updates; string(resp.Events[0].Kv.Key) != prefix+"new" {
+		t.Fatalf("update %v", resp)
 	}
 }
 
-func TestNamespaceOrderingLeasing(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	ns := namespace.NewKV(c.KV, p)
-	must[*clientv3.PutResponse](t)(ns.Put(ctx, "a", "1"))
-	if v := must[*clientv3.GetResponse](t)(c.Get(ctx, p+"a")); v.Count != 1 {
+func TestNamespaceOrderingAndLeasingWrappers(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	namespacedKV := namespace.NewKV(client.KV, prefix)
+	must[*clientv3.PutResponse](t)(namespacedKV.Put(ctx, "a", "1"))
+	if resp := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"a")); resp.Count != 1 {
 		t.Fatal("namespace")
 	}
-	ord := ordering.NewKV(ns, func(clientv3.Op, clientv3.OpResponse, int64) error { return errors.New("went back") })
+
+	orderedKV := ordering.NewKV(namespacedKV, func(clientv3.Op, clientv3.OpResponse, int64) error {
+		return errors.New("the revision decreased")
+	})
 	for i := 0; i < 10; i++ {
-		must[*clientv3.PutResponse](t)(ord.Put(ctx, "a", fmt.Sprint(i)))
-		must[*clientv3.GetResponse](t)(ord.Get(ctx, "a", clientv3.WithSerializable()))
+		must[*clientv3.PutResponse](t)(orderedKV.Put(ctx, "a", fmt.Sprint(i)))
+		must[*clientv3.GetResponse](t)(orderedKV.Get(ctx, "a", clientv3.WithSerializable()))
 	}
-	kv, closeKV, err := leasing.NewKV(c, p+"leasing/")
+
+	kv, closeKV, err := leasing.NewKV(client, prefix+"leasing/")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer closeKV()
 	for i := 0; i < 10; i++ {
-		must[*clientv3.PutResponse](t)(kv.Put(ctx, p+"b", fmt.Sprint(i)))
-		if v := must[*clientv3.GetResponse](t)(kv.Get(ctx, p+"b")); string(v.Kvs[0].Value) != fmt.Sprint(i) {
-			t.Fatalf("leasing %v", v)
+		must[*clientv3.PutResponse](t)(kv.Put(ctx, prefix+"b", fmt.Sprint(i)))
+		if resp := must[*clientv3.GetResponse](t)(kv.Get(ctx, prefix+"b")); string(resp.Kvs[0].Value) != fmt.Sprint(i) {
+			t.Fatalf("leasing %v", resp)
 		}
 	}
 }
 
-func TestMaintenance(t *testing.T) {
-	c, ctx := client(t), within(t)
-	status := must[*clientv3.StatusResponse](t)(c.Status(ctx, endpoint(t)))
+func TestMaintenanceCallsReportConsistentState(t *testing.T) {
+	client, ctx := newClient(t), testContext(t)
+	status := must[*clientv3.StatusResponse](t)(client.Status(ctx, endpoint(t)))
 	if status.Leader == 0 || status.RaftAppliedIndex == 0 || status.DbSize == 0 {
 		t.Fatalf("status %v", status)
 	}
-	a := must[*clientv3.HashKVResponse](t)(c.HashKV(ctx, endpoint(t), 0))
-	b := must[*clientv3.HashKVResponse](t)(c.HashKV(ctx, endpoint(t), a.Header.Revision))
-	if a.Hash != b.Hash {
-		t.Fatalf("hash %d then %d", a.Hash, b.Hash)
+
+	latestHash := must[*clientv3.HashKVResponse](t)(client.HashKV(ctx, endpoint(t), 0))
+	hashAtRev := must[*clientv3.HashKVResponse](t)(client.HashKV(ctx, endpoint(t), latestHash.Header.Revision))
+	if latestHash.Hash != hashAtRev.Hash {
+		t.Fatalf("hash %d then %d", latestHash.Hash, hashAtRev.Hash)
 	}
-	must[*clientv3.DefragmentResponse](t)(c.Defragment(ctx, endpoint(t)))
-	if after := must[*clientv3.HashKVResponse](t)(c.HashKV(ctx, endpoint(t), a.Header.Revision)); after.Hash != a.Hash {
-		t.Fatalf("hash %d after defragment %d", a.Hash, after.Hash)
+
+	must[*clientv3.DefragmentResponse](t)(client.Defragment(ctx, endpoint(t)))
+	if hashAfterDefrag := must[*clientv3.HashKVResponse](t)(client.HashKV(ctx, endpoint(t), latestHash.Header.Revision)); hashAfterDefrag.Hash != latestHash.Hash {
+		t.Fatalf("hash %d after defragment %d", latestHash.Hash, hashAfterDefrag.Hash)
 	}
-	members := must[*clientv3.MemberListResponse](t)(c.MemberList(ctx))
+
+	members := must[*clientv3.MemberListResponse](t)(client.MemberList(ctx))
 	if len(members.Members) != 1 || members.Members[0].Name == "" {
 		t.Fatalf("members %v", members)
 	}
-	if alarms := must[*clientv3.AlarmResponse](t)(c.AlarmList(ctx)); len(alarms.Alarms) != 0 {
+	if alarms := must[*clientv3.AlarmResponse](t)(client.AlarmList(ctx)); len(alarms.Alarms) != 0 {
 		t.Fatalf("alarms %v", alarms)
 	}
 }
 
-func TestBadRequests(t *testing.T) {
-	c, ctx, p := client(t), within(t), prefix(t)
-	if _, err := c.Put(ctx, "", "x"); !errors.Is(err, rpctypes.ErrEmptyKey) {
+func TestInvalidRequestsReturnTypedErrors(t *testing.T) {
+	client, ctx, prefix := newClient(t), testContext(t), keyPrefix(t)
+	if _, err := client.Put(ctx, "", "x"); !errors.Is(err, rpctypes.ErrEmptyKey) {
 		t.Fatalf("empty key: %v", err)
 	}
-	if _, err := c.Put(ctx, p+"a", string(make([]byte, 1600*1024))); !errors.Is(err, rpctypes.ErrRequestTooLarge) {
+	if _, err := client.Put(ctx, prefix+"a", string(make([]byte, 1600*1024))); !errors.Is(err, rpctypes.ErrRequestTooLarge) {
 		t.Fatalf("too large: %v", err)
 	}
-	if _, err := c.Put(ctx, p+"missing", "", clientv3.WithIgnoreValue()); !errors.Is(err, rpctypes.ErrKeyNotFound) {
+	if _, err := client.Put(ctx, prefix+"missing", "", clientv3.WithIgnoreValue()); !errors.Is(err, rpctypes.ErrKeyNotFound) {
 		t.Fatalf("ignore value: %v", err)
 	}
-	if _, err := c.Grant(ctx, 9000000001); !errors.Is(err, rpctypes.ErrLeaseTTLTooLarge) {
+	if _, err := client.Grant(ctx, 9000000001); !errors.Is(err, rpctypes.ErrLeaseTTLTooLarge) {
 		t.Fatalf("ttl: %v", err)
 	}
-	if _, err := c.Compact(ctx, 1<<40); !errors.Is(err, rpctypes.ErrFutureRev) {
+	if _, err := client.Compact(ctx, 1<<40); !errors.Is(err, rpctypes.ErrFutureRev) {
 		t.Fatalf("compact: %v", err)
 	}
 }

@@ -1,5 +1,5 @@
-// A member of etcd's own: the test program takes etcd's flags. Run by the tests of mixed
-// clusters, see src/cluster/make.rs.
+// The test binary of this package is an upstream etcd server, and accepts etcd's flags. The
+// mixed-cluster tests run it; see src/cluster/implementation.rs.
 package member
 
 import (

@@ -1,5 +1,5 @@
-// Package contests calls the lock and election services of a running etcd with the stubs that
-// etcd's own server module generates. The endpoint comes in INTEROP_ENDPOINT.
+// Package contests tests the lock and election services of the member at INTEROP_ENDPOINT, using
+// the gRPC stubs from upstream's server module.
 package contests
 
 import (
@@ -14,138 +14,153 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
-func client(t *testing.T) (*clientv3.Client, context.Context) {
-	e := os.Getenv("INTEROP_ENDPOINT")
-	if e == "" {
+func newClient(t *testing.T) (*clientv3.Client, context.Context) {
+	endpoint := os.Getenv("INTEROP_ENDPOINT")
+	if endpoint == "" {
 		t.Fatal("INTEROP_ENDPOINT is not set: a Rust test starts the member and sets it")
 	}
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{e}, DialTimeout: 5 * time.Second})
+
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: 5 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { c.Close() })
+	t.Cleanup(func() { client.Close() })
+
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	t.Cleanup(cancel)
-	return c, ctx
+	return client, ctx
 }
 
-func lease(t *testing.T, c *clientv3.Client, ctx context.Context) int64 {
-	granted, err := c.Grant(ctx, 60)
+func grantLease(t *testing.T, client *clientv3.Client, ctx context.Context) int64 {
+	resp, err := client.Grant(ctx, 60)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return int64(granted.ID)
+	return int64(resp.ID)
 }
 
-// Whether a key is there: who waits in a line has entered it when its key is.
-func wait(t *testing.T, c *clientv3.Client, ctx context.Context, prefix string, keys int64) {
+// waitForKeyCount polls until prefix has the expected number of keys. The holder of a lock or
+// election and each of its waiters own one key.
+func waitForKeyCount(t *testing.T, client *clientv3.Client, ctx context.Context, prefix string, expectedCount int64) {
 	for {
-		got, err := c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		resp, err := client.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got.Count == keys {
+		if resp.Count == expectedCount {
 			return
 		}
 	}
 }
 
-func TestLock(t *testing.T) {
-	c, ctx := client(t)
-	locks := v3lockpb.NewLockClient(c.ActiveConnection())
-	one, other := lease(t, c, ctx), lease(t, c, ctx)
-	first, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: one})
-	if err != nil || !strings.HasPrefix(string(first.Key), "lock/") || first.Header.Revision == 0 {
-		t.Fatalf("first: %v %v", first, err)
+func TestLockIsExclusiveAndDropsCanceledWaiter(t *testing.T) {
+	client, ctx := newClient(t)
+	locks := v3lockpb.NewLockClient(client.ActiveConnection())
+	firstLease := grantLease(t, client, ctx)
+	secondLease := grantLease(t, client, ctx)
+
+	firstLock, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: firstLease})
+	if err != nil || !strings.HasPrefix(string(firstLock.Key), "lock/") || firstLock.Header.Revision == 0 {
+		t.Fatalf("first: %v %v", firstLock, err)
 	}
-	again, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: one})
-	if err != nil || string(again.Key) != string(first.Key) {
-		t.Fatalf("a lease has one place: %v %v", again, err)
+	relockResp, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: firstLease})
+	if err != nil || string(relockResp.Key) != string(firstLock.Key) {
+		t.Fatalf("locking again with the same lease must return the same key: %v %v", relockResp, err)
 	}
-	held := make(chan *v3lockpb.LockResponse)
+
+	// A second lease acquires the lock only after the first releases it.
+	lockResult := make(chan *v3lockpb.LockResponse)
 	go func() {
-		second, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: other})
+		secondLock, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: secondLease})
 		if err != nil {
 			t.Error(err)
 		}
-		held <- second
+		lockResult <- secondLock
 	}()
-	wait(t, c, ctx, "lock/", 2)
+	waitForKeyCount(t, client, ctx, "lock/", 2)
 	select {
-	case <-held:
-		t.Fatal("two hold it")
+	case <-lockResult:
+		t.Fatal("two leases hold the lock")
 	default:
 	}
-	if _, err := locks.Unlock(ctx, &v3lockpb.UnlockRequest{Key: first.Key}); err != nil {
+
+	if _, err := locks.Unlock(ctx, &v3lockpb.UnlockRequest{Key: firstLock.Key}); err != nil {
 		t.Fatal(err)
 	}
-	if second := <-held; second == nil || string(second.Key) == string(first.Key) {
-		t.Fatalf("second: %v", second)
+	if secondLock := <-lockResult; secondLock == nil || string(secondLock.Key) == string(firstLock.Key) {
+		t.Fatalf("second: %v", secondLock)
 	}
-	// Whoever goes while it waits gives up its place.
-	gone, cancel := context.WithCancel(ctx)
-	ended := make(chan error)
+
+	// A waiter that cancels its request is removed from the queue.
+	waiterCtx, cancel := context.WithCancel(ctx)
+	waiterErr := make(chan error)
 	go func() {
-		_, err := locks.Lock(gone, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: one})
-		ended <- err
+		_, err := locks.Lock(waiterCtx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: firstLease})
+		waiterErr <- err
 	}()
-	wait(t, c, ctx, "lock/", 2)
+	waitForKeyCount(t, client, ctx, "lock/", 2)
 	cancel()
-	if <-ended == nil {
-		t.Fatal("who has gone got the lock")
+	if <-waiterErr == nil {
+		t.Fatal("a canceled request acquired the lock")
 	}
-	wait(t, c, ctx, "lock/", 1)
+	waitForKeyCount(t, client, ctx, "lock/", 1)
 }
 
-func TestElection(t *testing.T) {
-	c, ctx := client(t)
-	elections := v3electionpb.NewElectionClient(c.ActiveConnection())
+func TestElectionPassesLeadershipOnResign(t *testing.T) {
+	client, ctx := newClient(t)
+	elections := v3electionpb.NewElectionClient(client.ActiveConnection())
 	name := []byte("election")
 	if _, err := elections.Leader(ctx, &v3electionpb.LeaderRequest{Name: name}); err == nil || !strings.Contains(err.Error(), "election: no leader") {
-		t.Fatalf("nobody leads yet: %v", err)
+		t.Fatalf("expected no leader before the first campaign: %v", err)
 	}
-	observed, err := elections.Observe(ctx, &v3electionpb.LeaderRequest{Name: name})
+
+	observeStream, err := elections.Observe(ctx, &v3electionpb.LeaderRequest{Name: name})
 	if err != nil {
 		t.Fatal(err)
 	}
-	leads := func(value string) {
+	expectLeaderValue := func(value string) {
 		t.Helper()
-		told, err := observed.Recv()
-		if err != nil || string(told.Kv.Value) != value {
-			t.Fatalf("%s leads: %v %v", value, told, err)
+		resp, err := observeStream.Recv()
+		if err != nil || string(resp.Kv.Value) != value {
+			t.Fatalf("expected leader value %s: %v %v", value, resp, err)
 		}
 	}
-	campaign := func(value string, lease int64) *v3electionpb.LeaderKey {
-		won, err := elections.Campaign(ctx, &v3electionpb.CampaignRequest{Name: name, Lease: lease, Value: []byte(value)})
+	campaign := func(value string, leaseID int64) *v3electionpb.LeaderKey {
+		resp, err := elections.Campaign(ctx, &v3electionpb.CampaignRequest{Name: name, Lease: leaseID, Value: []byte(value)})
 		if err != nil {
 			t.Error(err)
 			return nil
 		}
-		return won.Leader
+		return resp.Leader
 	}
-	first := campaign("one", lease(t, c, ctx))
-	leads("one")
-	if _, err := elections.Proclaim(ctx, &v3electionpb.ProclaimRequest{Leader: first, Value: []byte("more")}); err != nil {
+
+	firstLeader := campaign("one", grantLease(t, client, ctx))
+	expectLeaderValue("one")
+	if _, err := elections.Proclaim(ctx, &v3electionpb.ProclaimRequest{Leader: firstLeader, Value: []byte("more")}); err != nil {
 		t.Fatal(err)
 	}
-	leads("more")
-	second, other := make(chan *v3electionpb.LeaderKey), lease(t, c, ctx)
-	go func() { second <- campaign("two", other) }()
-	wait(t, c, ctx, "election/", 2)
-	if _, err := elections.Resign(ctx, &v3electionpb.ResignRequest{Leader: first}); err != nil {
+	expectLeaderValue("more")
+
+	// A second candidate is elected when the leader resigns.
+	secondResult := make(chan *v3electionpb.LeaderKey)
+	secondLease := grantLease(t, client, ctx)
+	go func() { secondResult <- campaign("two", secondLease) }()
+	waitForKeyCount(t, client, ctx, "election/", 2)
+	if _, err := elections.Resign(ctx, &v3electionpb.ResignRequest{Leader: firstLeader}); err != nil {
 		t.Fatal(err)
 	}
-	won := <-second
-	leads("two")
+	secondLeader := <-secondResult
+	expectLeaderValue("two")
 	leader, err := elections.Leader(ctx, &v3electionpb.LeaderRequest{Name: name})
-	if err != nil || won == nil || string(leader.Kv.Key) != string(won.Key) || leader.Kv.Lease != other {
-		t.Fatalf("leader %v %v, won %v", leader, err, won)
+	if err != nil || secondLeader == nil || string(leader.Kv.Key) != string(secondLeader.Key) || leader.Kv.Lease != secondLease {
+		t.Fatalf("leader %v %v, won %v", leader, err, secondLeader)
 	}
-	_, err = elections.Proclaim(ctx, &v3electionpb.ProclaimRequest{Leader: first, Value: []byte("late")})
+
+	_, err = elections.Proclaim(ctx, &v3electionpb.ProclaimRequest{Leader: firstLeader, Value: []byte("late")})
 	if err == nil || !strings.Contains(err.Error(), "election: not leader") {
-		t.Fatalf("who has resigned proclaims: %v", err)
+		t.Fatalf("proclaiming after resigning must fail: %v", err)
 	}
 	if _, err := elections.Resign(ctx, &v3electionpb.ResignRequest{}); err == nil {
-		t.Fatal("nobody resigns")
+		t.Fatal("resigning without a leader key must fail")
 	}
 }
