@@ -1,5 +1,5 @@
-// Runs requests through the appliers of etcd 3.7.1 itself and writes down what they
-// answer and which rows they leave. To run it: see ../oracle_371.rs.
+// Runs requests through the appliers of upstream etcd 3.7.1, and records their responses and the
+// resulting database rows. See ../oracle_371.rs for how to run it.
 package apply
 
 import (
@@ -27,44 +27,48 @@ import (
 	"go.etcd.io/etcd/server/v3/storage/schema"
 )
 
-// The response without its header, as a short hash.
-func outcome(r *Result) string {
-	if r.Err != nil {
-		return r.Err.Error()
+// summarizeResult returns the error message, or a short hash of the response without its header.
+func summarizeResult(result *Result) string {
+	if result.Err != nil {
+		return result.Err.Error()
 	}
-	if r.Resp == nil {
+	if result.Resp == nil {
 		return "done"
 	}
-	m := proto.Clone(r.Resp).ProtoReflect()
-	if header := m.Descriptor().Fields().ByName("header"); header != nil {
-		m.Clear(header)
+
+	message := proto.Clone(result.Resp).ProtoReflect()
+	if header := message.Descriptor().Fields().ByName("header"); header != nil {
+		message.Clear(header)
 	}
-	data, err := proto.MarshalOptions{Deterministic: true}.Marshal(m.Interface())
+	data, err := proto.MarshalOptions{Deterministic: true}.Marshal(message.Interface())
 	if err != nil {
 		panic(err)
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(data))[:12]
 }
 
-func rows(tx backend.ReadTx, bucket backend.Bucket) string {
-	sum, count := sha256.New(), 0
+// summarizeBucket returns the name of the bucket, its row count and a hash of its rows.
+func summarizeBucket(tx backend.ReadTx, bucket backend.Bucket) string {
+	hash := sha256.New()
+	count := 0
 	err := tx.UnsafeForEach(bucket, func(k, v []byte) error {
 		count++
 		for _, part := range [][]byte{k, v} {
-			_ = binary.Write(sum, binary.BigEndian, uint64(len(part)))
-			sum.Write(part)
+			_ = binary.Write(hash, binary.BigEndian, uint64(len(part)))
+			hash.Write(part)
 		}
 		return nil
 	})
 	if err != nil {
 		panic(err)
 	}
-	return fmt.Sprintf("%s %d %x", bucket, count, sum.Sum(nil)[:8])
+	return fmt.Sprintf("%s %d %x", bucket, count, hash.Sum(nil)[:8])
 }
 
 func TestOracle(t *testing.T) {
 	data, err := os.ReadFile(os.Getenv("ORACLE_REQUESTS"))
 	require.NoError(t, err)
+
 	lg := zap.NewNop()
 	be, _ := betesting.NewDefaultTmpBackend(t)
 	defer betesting.Close(t, be)
@@ -75,15 +79,16 @@ func TestOracle(t *testing.T) {
 	kv := mvcc.NewStore(lg, be, lessor, mvcc.StoreConfig{})
 	alarmStore, err := v3alarm.NewAlarmStore(lg, schema.NewAlarmBackend(lg, be))
 	require.NoError(t, err)
-	tp, err := auth.NewTokenProvider(lg, "simple", dummyIndexWaiter, 300*time.Second)
+	tokenProvider, err := auth.NewTokenProvider(lg, "simple", dummyIndexWaiter, 300*time.Second)
 	require.NoError(t, err)
 	index := cindex.NewConsistentIndex(be)
 	index.SetConsistentIndex(1, 1)
+
 	applier := NewUberApplier(ApplierOptions{
 		Logger:               lg,
 		KV:                   kv,
 		AlarmStore:           alarmStore,
-		AuthStore:            auth.NewAuthStore(lg, schema.NewAuthBackend(lg, be), tp, 4),
+		AuthStore:            auth.NewAuthStore(lg, schema.NewAuthBackend(lg, be), tokenProvider, 4),
 		Lessor:               lessor,
 		Cluster:              cluster,
 		RaftStatus:           &fakeRaftStatusGetter{},
@@ -93,20 +98,24 @@ func TestOracle(t *testing.T) {
 		QuotaBackendBytesCfg: -1,
 		WarningApplyDuration: time.Hour,
 	})
+
+	// Each request is preceded by its length as a big-endian uint32.
 	var out strings.Builder
-	for at := uint64(2); len(data) > 0; at++ {
+	for entryIndex := uint64(2); len(data) > 0; entryIndex++ {
 		size := binary.BigEndian.Uint32(data)
 		var request pb.InternalRaftRequest
 		require.NoError(t, proto.Unmarshal(data[4:4+size], &request))
 		data = data[4+size:]
+
 		wrapper := &InternalRaftRequestWrapper{InternalRaftRequest: &request}
 		result := applier.Apply(wrapper, membership.ApplyBoth)
 		if result.Physc != nil {
 			<-result.Physc
 		}
-		index.SetConsistentIndex(at, 1)
-		fmt.Fprintf(&out, "%d %s\n", kv.Rev(), outcome(result))
+		index.SetConsistentIndex(entryIndex, 1)
+		fmt.Fprintf(&out, "%d %s\n", kv.Rev(), summarizeResult(result))
 	}
+
 	be.ForceCommit()
 	tx := be.ReadTx()
 	tx.RLock()
@@ -114,7 +123,7 @@ func TestOracle(t *testing.T) {
 		schema.Alarm, schema.Auth, schema.AuthRoles, schema.AuthUsers,
 		schema.Cluster, schema.Key, schema.Lease, schema.Members,
 	} {
-		fmt.Fprintln(&out, rows(tx, bucket))
+		fmt.Fprintln(&out, summarizeBucket(tx, bucket))
 	}
 	tx.RUnlock()
 	require.NoError(t, os.WriteFile(os.Getenv("ORACLE_ANSWERS"), []byte(out.String()), 0o644))
