@@ -2,77 +2,97 @@
 "use strict";
 
 const REFRESH_MILLIS = 5000;
-const all = (selector, root = document) => [...root.querySelectorAll(selector)];
-const state = document.querySelector("#state.live");
-// Where a drag over a chart has begun, as a part of its width.
+const queryAll = (selector, root = document) => [...root.querySelectorAll(selector)];
+const liveIndicator = document.querySelector("#state.live");
+// The chart position at which the current drag started, or null if there is no drag.
 let dragStart = null;
 
 async function refresh() {
   const main = document.querySelector("main");
-  const isInUse = () => dragStart !== null || !getSelection().isCollapsed;
-  if (document.hidden || isInUse()) return;
+  const isUserSelecting = () => dragStart !== null || !getSelection().isCollapsed;
+  if (document.hidden || isUserSelecting()) return;
+
   try {
     const response = await fetch(location.href);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (!response.ok) throw new Error((page.querySelector("h1") ?? page.body).textContent);
-    if (isInUse()) return;
-    const focused = all("a, button", main).indexOf(document.activeElement);
-    const offsets = all(".scroll", main).map((box) => box.scrollLeft);
+    if (isUserSelecting()) return;
+
+    // Replace the content, but preserve the focus and the scroll positions.
+    const focusedIndex = queryAll("a, button", main).indexOf(document.activeElement);
+    const scrollOffsets = queryAll(".scroll", main).map((box) => box.scrollLeft);
     main.replaceChildren(...page.querySelector("main").childNodes);
-    all("a, button", main)[focused]?.focus({ preventScroll: true });
-    all(".scroll", main).forEach((box, at) => (box.scrollLeft = offsets[at] ?? 0));
-    Object.assign(state, { className: "live", textContent: "live", title: "" });
+    queryAll("a, button", main)[focusedIndex]?.focus({ preventScroll: true });
+    for (const [index, box] of queryAll(".scroll", main).entries()) {
+      box.scrollLeft = scrollOffsets[index] ?? 0;
+    }
+    Object.assign(liveIndicator, { className: "live", textContent: "live", title: "" });
   } catch (error) {
-    Object.assign(state, { className: "stale", textContent: "stale", title: error.message });
+    Object.assign(liveIndicator, { className: "stale", textContent: "stale", title: error.message });
   }
 }
 
-function keepFresh() {
-  setTimeout(() => refresh().then(keepFresh), REFRESH_MILLIS);
+function scheduleRefresh() {
+  setTimeout(() => refresh().then(scheduleRefresh), REFRESH_MILLIS);
 }
 
-// Returns the part of a chart's width at which the pointer is, and its time.
-function locate(event) {
+// Returns the pointer's position as a fraction of the chart's width and as a time, or null if the
+// pointer is not over a chart.
+function chartPosition(event) {
   const chart = event.target.closest?.("svg[data-start]");
   if (!chart) return null;
+
   const box = chart.getBoundingClientRect();
-  const part = Math.min(Math.max((event.clientX - box.left) / box.width, 0), 0.999);
-  const [start, end] = [Number(chart.dataset.start), Number(chart.dataset.end)];
-  return { part, time: start + part * (end - start) };
+  const fraction = Math.min(Math.max((event.clientX - box.left) / box.width, 0), 0.999);
+  const start = Number(chart.dataset.start);
+  const end = Number(chart.dataset.end);
+  return { fraction, time: start + fraction * (end - start) };
 }
 
+// Moves the cursor of every chart, and shows the values at the pointer's position.
 addEventListener("pointermove", (event) => {
-  const at = locate(event);
-  const from = dragStart ?? at;
-  for (const cursor of all(".cursor")) {
-    cursor.setAttribute("x", at ? Math.min(at.part, from.part) * 1000 : 0);
-    cursor.setAttribute("width", at ? Math.abs(at.part - from.part) * 1000 + 3 : 0);
+  const pointer = chartPosition(event);
+  const anchor = dragStart ?? pointer;
+  for (const cursor of queryAll(".cursor")) {
+    const left = pointer ? Math.min(pointer.fraction, anchor.fraction) * 1000 : 0;
+    const width = pointer ? Math.abs(pointer.fraction - anchor.fraction) * 1000 + 3 : 0;
+    cursor.setAttribute("x", left);
+    cursor.setAttribute("width", width);
   }
-  for (const value of all("[data-values]")) {
+
+  for (const value of queryAll("[data-values]")) {
     const { values, last } = value.dataset;
-    value.textContent = at ? values.split("|")[Math.floor(at.part * 100)] : last;
+    value.textContent = pointer ? values.split("|")[Math.floor(pointer.fraction * 100)] : last;
   }
-  const ago = at ? Math.round((Date.now() - at.time) / 1000) : 0;
-  const words = ago < 120 ? `${ago} s ago` : `${Math.round(ago / 60)} min ago`;
-  all(".moment").forEach((label) => (label.textContent = at ? words : ""));
+
+  const ageSecs = pointer ? Math.round((Date.now() - pointer.time) / 1000) : 0;
+  const ageText = ageSecs < 120 ? `${ageSecs} s ago` : `${Math.round(ageSecs / 60)} min ago`;
+  for (const label of queryAll(".moment")) {
+    label.textContent = pointer ? ageText : "";
+  }
 });
 
-addEventListener("pointerdown", (event) => (dragStart = locate(event)));
+addEventListener("pointerdown", (event) => {
+  dragStart = chartPosition(event);
+});
 
+// Zooms in on the time range that the drag selected.
 addEventListener("pointerup", (event) => {
-  const [from, to] = [dragStart, locate(event)];
+  const start = dragStart;
+  const end = chartPosition(event);
   dragStart = null;
-  if (!from || !to || Math.abs(to.part - from.part) < 0.02) return;
-  const address = new URL(location.href);
-  address.searchParams.set("range", Math.ceil(Math.abs(to.time - from.time) / 1000));
-  address.searchParams.set("until", Math.ceil(Math.max(to.time, from.time)));
-  location.assign(address);
+  if (!start || !end || Math.abs(end.fraction - start.fraction) < 0.02) return;
+
+  const url = new URL(location.href);
+  url.searchParams.set("range", Math.ceil(Math.abs(end.time - start.time) / 1000));
+  url.searchParams.set("until", Math.ceil(Math.max(end.time, start.time)));
+  location.assign(url);
 });
 
 addEventListener("click", async ({ target }) => {
   if (!target.matches("button.copy")) return;
-  const copying = navigator.clipboard.writeText(target.previousElementSibling.textContent);
-  target.textContent = await copying.then(() => "Copied", () => "Not copied");
+  const clipboardWrite = navigator.clipboard.writeText(target.previousElementSibling.textContent);
+  target.textContent = await clipboardWrite.then(() => "Copied", () => "Not copied");
 });
 
 addEventListener("keydown", (event) => {
@@ -81,4 +101,4 @@ addEventListener("keydown", (event) => {
   document.querySelector("#search").focus();
 });
 
-if (state) keepFresh();
+if (liveIndicator) scheduleRefresh();
