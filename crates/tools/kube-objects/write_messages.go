@@ -2,8 +2,8 @@
 //
 //	go run write_messages.go v0.28.15 v0.31.14 v0.34.13 v0.36.8 v0.37.4 > messages.txt
 //
-// Name the oldest release first. A later one replaces fields and never removes one, because a db
-// has objects that older releases wrote.
+// List the oldest release first. Later releases replace fields but never remove them, because a
+// database can contain objects that older releases wrote.
 package main
 
 import (
@@ -24,9 +24,9 @@ import (
 	"strings"
 )
 
-const meta = "k8s.io/apimachinery/pkg/apis/meta/v1"
+const metaPackage = "k8s.io/apimachinery/pkg/apis/meta/v1"
 
-// Types that the decoder knows by name.
+// scalars maps Go type names to the types that are built into the decoder.
 var scalars = map[string]string{
 	"string": "string", "bool": "bool", "int": "int", "int32": "int", "int64": "int",
 	"UID": "string", "NodeName": "string", "Time": "time", "MicroTime": "microtime",
@@ -34,12 +34,14 @@ var scalars = map[string]string{
 	"FieldsV1": "json", "RawExtension": "json",
 }
 
-// A declaration of a Go type.
+// A declaration is a Go type declaration with the context needed to resolve its field types.
 type declaration struct {
-	// The apiVersion of its package, and the import path.
-	version, pkg string
-	file         *ast.File
-	expression   ast.Expr
+	// The apiVersion of the declaring package.
+	version string
+	// The import path of the declaring package.
+	pkg        string
+	file       *ast.File
+	expression ast.Expr
 	// Whether protobuf wraps this list in a message.
 	isWrapped bool
 }
@@ -52,16 +54,18 @@ var (
 func main() {
 	for _, release := range os.Args[1:] {
 		declarations = map[string]declaration{}
-		readPackage(filepath.Join(download("k8s.io/apimachinery", release), "pkg/apis/meta/v1"), meta)
-		root := download("k8s.io/api", release)
-		found, _ := filepath.Glob(filepath.Join(root, "*/v*/generated.proto"))
-		for _, file := range found {
+		readPackage(filepath.Join(downloadModule("k8s.io/apimachinery", release), "pkg/apis/meta/v1"), metaPackage)
+		root := downloadModule("k8s.io/api", release)
+		protoFiles, _ := filepath.Glob(filepath.Join(root, "*/v*/generated.proto"))
+		for _, file := range protoFiles {
 			readPackage(filepath.Dir(file), "k8s.io/api"+strings.TrimPrefix(filepath.Dir(file), root))
 		}
-		for id, declared := range declarations {
-			addMessage(declared.version+"."+path.Ext(id)[1:], declared)
+
+		for id, decl := range declarations {
+			addMessage(decl.version+"."+path.Ext(id)[1:], decl)
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(messages)) {
 		fmt.Println(name)
 		for _, number := range slices.Sorted(maps.Keys(messages[name])) {
@@ -70,20 +74,23 @@ func main() {
 	}
 }
 
-func download(module, release string) string {
-	var found struct{ Dir string }
-	told, err := exec.Command("go", "mod", "download", "-json", module+"@"+release).Output()
-	if err != nil || json.Unmarshal(told, &found) != nil {
-		log.Fatalf("%s@%s: %v %s", module, release, err, told)
+// downloadModule fetches a Go module and returns its directory in the module cache.
+func downloadModule(module, release string) string {
+	var moduleInfo struct{ Dir string }
+	output, err := exec.Command("go", "mod", "download", "-json", module+"@"+release).Output()
+	if err != nil || json.Unmarshal(output, &moduleInfo) != nil {
+		log.Fatalf("%s@%s: %v %s", module, release, err, output)
 	}
-	return found.Dir
+	return moduleInfo.Dir
 }
 
+// readPackage adds the types of a package to declarations.
 func readPackage(directory, pkg string) {
 	register, _ := os.ReadFile(filepath.Join(directory, "register.go"))
 	_, group, _ := strings.Cut(string(register), `GroupName = "`)
 	group, _, _ = strings.Cut(group, `"`)
 	version := path.Join(group, path.Base(pkg))
+
 	names, _ := filepath.Glob(filepath.Join(directory, "*.go"))
 	for _, name := range names {
 		if strings.Contains(name, "generated") || strings.HasSuffix(name, "_test.go") {
@@ -93,27 +100,30 @@ func readPackage(directory, pkg string) {
 		if err != nil {
 			log.Fatal(err)
 		}
+
 		for _, node := range file.Decls {
-			if general, ok := node.(*ast.GenDecl); ok && general.Tok == token.TYPE {
-				spec := general.Specs[0].(*ast.TypeSpec)
-				isWrapped := strings.Contains(general.Doc.Text(), "+protobuf.nullable=true")
+			if genDecl, ok := node.(*ast.GenDecl); ok && genDecl.Tok == token.TYPE {
+				spec := genDecl.Specs[0].(*ast.TypeSpec)
+				isWrapped := strings.Contains(genDecl.Doc.Text(), "+protobuf.nullable=true")
 				declarations[pkg+"."+spec.Name.Name] = declaration{version, pkg, file, spec.Type, isWrapped}
 			}
 		}
 	}
 }
 
-func addMessage(name string, declared declaration) {
-	add := func(number int, row string) {
+// addMessage adds the protobuf fields of a type to messages. The name "=" marks an inlined field.
+func addMessage(name string, decl declaration) {
+	addField := func(number int, row string) {
 		if messages[name] == nil {
 			messages[name] = map[int]string{}
 		}
 		messages[name][number] = row
 	}
-	if declared.isWrapped {
-		add(1, "= "+typeOf(declared.expression, declared))
+	if decl.isWrapped {
+		addField(1, "= "+typeOf(decl.expression, decl))
 	}
-	fields, ok := declared.expression.(*ast.StructType)
+
+	fields, ok := decl.expression.(*ast.StructType)
 	if !ok {
 		return
 	}
@@ -121,6 +131,7 @@ func addMessage(name string, declared declaration) {
 		if field.Tag == nil {
 			continue
 		}
+
 		tag := reflect.StructTag(strings.Trim(field.Tag.Value, "`"))
 		protobuf := strings.Split(tag.Get("protobuf")+",", ",")
 		number, err := strconv.Atoi(protobuf[1])
@@ -128,56 +139,61 @@ func addMessage(name string, declared declaration) {
 		if err != nil || key == "-" {
 			continue
 		}
+
 		if key == "" && len(field.Names) > 0 && !strings.Contains(options, "inline") {
 			key = field.Names[0].Name
 		} else if key == "" {
 			key = "="
 		}
-		row := key + " " + typeOf(field.Type, declared)
+
+		row := key + " " + typeOf(field.Type, decl)
 		_, isPointer := field.Type.(*ast.StarExpr)
 		isMessage := strings.Contains(row[len(key):], ".")
-		if !isPointer && (strings.Contains(options, "omitzero") || strings.Contains(options, "omitempty") && !isMessage) {
+		omitsZero := strings.Contains(options, "omitzero") ||
+			strings.Contains(options, "omitempty") && !isMessage
+		if !isPointer && omitsZero {
 			row += " omit"
 		}
-		add(number, row)
+		addField(number, row)
 	}
 }
 
-// Returns a scalar, the name of a message, or one of these behind [] for a list or {} for a map.
-func typeOf(expression ast.Expr, in declaration) string {
+// typeOf returns the name of a scalar or a message, prefixed with [] for a list or {} for a map.
+func typeOf(expression ast.Expr, scope declaration) string {
 	switch node := expression.(type) {
 	case *ast.StarExpr:
-		return typeOf(node.X, in)
+		return typeOf(node.X, scope)
 	case *ast.ArrayType:
 		if item, ok := node.Elt.(*ast.Ident); ok && item.Name == "byte" {
 			return "bytes"
 		}
-		return "[]" + typeOf(node.Elt, in)
+		return "[]" + typeOf(node.Elt, scope)
 	case *ast.MapType:
-		return "{}" + typeOf(node.Value, in)
+		return "{}" + typeOf(node.Value, scope)
 	case *ast.Ident:
-		return named(in.pkg, node.Name)
+		return resolveNamedType(scope.pkg, node.Name)
 	case *ast.SelectorExpr:
-		for _, imported := range in.file.Imports {
-			pkg, alias := strings.Trim(imported.Path.Value, `"`), node.X.(*ast.Ident).Name
-			if imported.Name != nil && imported.Name.Name == alias || imported.Name == nil && path.Base(pkg) == alias {
-				return named(pkg, node.Sel.Name)
+		for _, importSpec := range scope.file.Imports {
+			pkg := strings.Trim(importSpec.Path.Value, `"`)
+			alias := node.X.(*ast.Ident).Name
+			if importSpec.Name != nil && importSpec.Name.Name == alias || importSpec.Name == nil && path.Base(pkg) == alias {
+				return resolveNamedType(pkg, node.Sel.Name)
 			}
 		}
 	}
 	return "bytes"
 }
 
-func named(pkg, name string) string {
-	declared, isDeclared := declarations[pkg+"."+name]
-	if scalar, ok := scalars[name]; ok && (!isDeclared || pkg == meta) {
+func resolveNamedType(pkg, name string) string {
+	decl, isDeclared := declarations[pkg+"."+name]
+	if scalar, ok := scalars[name]; ok && (!isDeclared || pkg == metaPackage) {
 		return scalar
 	}
-	if _, isStruct := declared.expression.(*ast.StructType); isStruct || declared.isWrapped {
-		return declared.version + "." + name
+	if _, isStruct := decl.expression.(*ast.StructType); isStruct || decl.isWrapped {
+		return decl.version + "." + name
 	}
 	if !isDeclared {
 		log.Printf("%s.%s is unknown, and shown as bytes", pkg, name)
 	}
-	return typeOf(declared.expression, declared)
+	return typeOf(decl.expression, decl)
 }
