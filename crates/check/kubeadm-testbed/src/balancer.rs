@@ -1,4 +1,4 @@
-//! Load balancer for the API: forwards TCP connections to API servers that say they are ready.
+//! Load balancer that forwards TCP connections to the API servers that report ready.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,86 +7,97 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::https::Connection;
+use crate::https::ControlPlaneConnection;
 
-/// Interval between two checks of a server.
-const CHECK: Duration = Duration::from_secs(1);
+/// Interval between health checks of an unready server. All other delays are multiples of it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Running load balancer, which accepts nothing more after it is dropped.
-pub(crate) struct Balancer {
+/// A running load balancer. Dropping it stops the accept loop and the health checks.
+pub(crate) struct LoadBalancer {
     address: SocketAddr,
-    over: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
-/// Server behind the balancer.
-struct Server {
+/// An API server to which connections can be forwarded.
+struct BackendServer {
     address: SocketAddr,
-    ready: AtomicBool,
+    is_ready: AtomicBool,
 }
 
-impl Balancer {
-    /// Listens on `address`, and forwards to `servers` in turn.
-    pub(crate) fn start(address: SocketAddr, servers: &[SocketAddr]) -> io::Result<Balancer> {
+impl LoadBalancer {
+    /// Listens on `address` and distributes connections over `servers` in round-robin order.
+    pub(crate) fn start(address: SocketAddr, servers: &[SocketAddr]) -> io::Result<LoadBalancer> {
         let listener = TcpListener::bind(address)?;
-        let over = Arc::new(AtomicBool::new(false));
-        let server = |address: &SocketAddr| {
-            Arc::new(Server { address: *address, ready: AtomicBool::new(false) })
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let new_server = |address: &SocketAddr| {
+            Arc::new(BackendServer { address: *address, is_ready: AtomicBool::new(false) })
         };
-        let servers: Vec<Arc<Server>> = servers.iter().map(server).collect();
+        let servers: Vec<Arc<BackendServer>> = servers.iter().map(new_server).collect();
+
         for server in &servers {
             let server = Arc::clone(server);
-            let over = Arc::clone(&over);
+            let is_stopped = Arc::clone(&is_stopped);
             thread::spawn(move || {
-                let mut connection = Connection::probe(server.address, true, CHECK * 10);
-                while !over.load(Ordering::Relaxed) {
-                    let ready = connection.get("/readyz").is_ok_and(|told| told.status == 200);
-                    server.ready.store(ready, Ordering::Relaxed);
-                    thread::sleep(if ready { CHECK * 2 } else { CHECK });
+                let mut connection =
+                    ControlPlaneConnection::for_probe(server.address, true, CHECK_INTERVAL * 10);
+                while !is_stopped.load(Ordering::Relaxed) {
+                    let is_ready =
+                        connection.get("/readyz").is_ok_and(|response| response.status == 200);
+                    server.is_ready.store(is_ready, Ordering::Relaxed);
+                    thread::sleep(if is_ready { CHECK_INTERVAL * 2 } else { CHECK_INTERVAL });
                 }
             });
         }
-        let ended = Arc::clone(&over);
+
+        let should_stop_accepting = Arc::clone(&is_stopped);
         thread::spawn(move || {
-            let turn = AtomicUsize::new(0);
+            let connection_count = AtomicUsize::new(0);
             for client in listener.incoming() {
-                if ended.load(Ordering::Relaxed) {
+                if should_stop_accepting.load(Ordering::Relaxed) {
                     break;
                 }
-                let turn = turn.fetch_add(1, Ordering::Relaxed);
-                let ready = |n: &usize| servers[*n].ready.load(Ordering::Relaxed);
-                let all = (0..servers.len()).map(|n| (turn + n) % servers.len());
-                // Without a server the client sees a connection that ends at once.
-                if let (Ok(client), Some(n)) = (client, all.into_iter().find(ready)) {
-                    let address = servers[n].address;
-                    thread::spawn(move || forward(client, address));
+
+                let first_index = connection_count.fetch_add(1, Ordering::Relaxed);
+                let ready_server = (0..servers.len())
+                    .map(|offset| &servers[(first_index + offset) % servers.len()])
+                    .find(|server| server.is_ready.load(Ordering::Relaxed));
+                // If no server is ready, the client's connection is closed immediately.
+                if let (Ok(client), Some(server)) = (client, ready_server) {
+                    let address = server.address;
+                    thread::spawn(move || forward_connection(client, address));
                 }
             }
         });
-        Ok(Balancer { address, over })
+
+        Ok(LoadBalancer { address, is_stopped })
     }
 }
 
-impl Drop for Balancer {
+impl Drop for LoadBalancer {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
-        // The connection wakes the thread that accepts.
-        let _ = TcpStream::connect_timeout(&self.address, CHECK);
+        self.is_stopped.store(true, Ordering::Relaxed);
+        // Connect once to wake up the thread that is blocked in `accept`.
+        let _ = TcpStream::connect_timeout(&self.address, CHECK_INTERVAL);
     }
 }
 
-/// Copies bytes in both directions until both sides have ended.
-fn forward(client: TcpStream, server: SocketAddr) {
-    let Ok(server) = TcpStream::connect_timeout(&server, CHECK * 4) else { return };
-    let (Ok(client_too), Ok(server_too)) = (client.try_clone(), server.try_clone()) else { return };
-    let back = thread::spawn(move || copy(server_too, client_too));
-    copy(client, server);
-    // A panic of the other direction ends only this connection.
-    let _ = back.join();
+/// Copies bytes in both directions until both sides have closed the connection.
+fn forward_connection(client: TcpStream, server_address: SocketAddr) {
+    let Ok(server) = TcpStream::connect_timeout(&server_address, CHECK_INTERVAL * 4) else {
+        return;
+    };
+    let Ok(client_writer) = client.try_clone() else { return };
+    let Ok(server_reader) = server.try_clone() else { return };
+
+    let response_thread = thread::spawn(move || copy_until_closed(server_reader, client_writer));
+    copy_until_closed(client, server);
+    // A panic in the response thread affects only this connection.
+    let _ = response_thread.join();
 }
 
-fn copy(mut from: TcpStream, mut to: TcpStream) {
-    // An error has the same end as a connection that is closed.
-    let _ = io::copy(&mut from, &mut to);
-    let _ = to.shutdown(Shutdown::Write);
-    let _ = from.shutdown(Shutdown::Read);
+fn copy_until_closed(mut source: TcpStream, mut destination: TcpStream) {
+    // An I/O error is treated like a closed connection.
+    let _ = io::copy(&mut source, &mut destination);
+    let _ = destination.shutdown(Shutdown::Write);
+    let _ = source.shutdown(Shutdown::Read);
 }

@@ -1,82 +1,88 @@
-//! One control plane host: its files, its shell and its power.
+//! Access to one control plane host: files, shell commands and power control.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::images::{Images, REPOSITORY};
-use crate::realkube::{Realkube, succeeded};
-use crate::restarts::{Observer, Restarts};
+use crate::images::{ContainerImages, REPOSITORY};
+use crate::realkube::{Realkube, expect_success};
+use crate::restarts::{OutageLog, RestartObserver};
 
-/// A host of `realkube`.
-pub struct Host {
+/// A control plane host that `realkube` runs in its own namespaces.
+pub struct KubeadmHost {
     realkube: Realkube,
-    /// The number in `realkube`, from 1.
+    /// The 1-based number by which `realkube` identifies the host.
     pub(crate) number: String,
     name: String,
     address: String,
-    /// Notes restarts while the host is switched on.
-    observer: Option<Observer>,
+    /// Records component restarts while the host is powered on.
+    observer: Option<RestartObserver>,
 }
 
-impl Host {
-    /// Describes host `n`, from 0, which has no files yet.
-    pub(crate) fn new(realkube: &Realkube, n: usize) -> Host {
-        let number = (n + 1).to_string();
+impl KubeadmHost {
+    /// Creates the handle for the host with the given 0-based index, without creating any files.
+    pub(crate) fn new(realkube: &Realkube, host_index: usize) -> KubeadmHost {
+        let number = (host_index + 1).to_string();
         let name = format!("node-{number}");
         let address = format!("192.0.2.1{number}");
-        Host { realkube: realkube.clone(), number, name, address, observer: None }
+        KubeadmHost { realkube: realkube.clone(), number, name, address, observer: None }
     }
 
-    /// Switches the host on. A new host gets the images, our tools and the scripts of `deploy`.
-    pub(crate) fn power_on(&mut self, images: &Images, restarts: &Restarts) {
+    /// Boots the host. A new host receives the images, the Mainstay tools and the `deploy` scripts.
+    pub(crate) fn power_on(&mut self, images: &ContainerImages, restarts: &OutageLog) {
         let is_new = !self.path("/").exists();
-        let files = images.files.iter().filter(|_| is_new).map(String::as_str);
-        let args: Vec<&str> = ["boot", &self.number].into_iter().chain(files).collect();
+        let image_files = images.files.iter().filter(|_| is_new).map(String::as_str);
+        let args: Vec<&str> = ["boot", &self.number].into_iter().chain(image_files).collect();
         self.realkube.run(&args);
+
         if is_new {
-            let deploy = fs::read_dir(Path::new(REPOSITORY).join("deploy")).expect("a directory");
-            let scripts = deploy.flatten().map(|file| file.path());
-            let scripts = scripts.filter(|path| path.extension().is_some_and(|end| end == "sh"));
-            let programs = ["etcdctl", "etcdutl", "mainstay-operator"];
-            for path in scripts.chain(programs.map(|it| images.programs.join(it))) {
-                let name = path.file_name().expect("a file");
-                fs::copy(&path, self.path("/local/bin").join(name)).expect("a copy");
+            let deploy_dir = Path::new(REPOSITORY).join("deploy");
+            let scripts = fs::read_dir(deploy_dir)
+                .expect("the deploy directory exists")
+                .flatten()
+                .map(|file| file.path())
+                .filter(|path| path.extension().is_some_and(|extension| extension == "sh"));
+            let binaries = ["etcdctl", "etcdutl", "mainstay-operator"];
+            for path in scripts.chain(binaries.map(|name| images.binary_dir.join(name))) {
+                let name = path.file_name().expect("the path has a file name");
+                fs::copy(&path, self.path("/local/bin").join(name))
+                    .expect("the file can be copied");
             }
         }
-        let first = self.realkube.first_process(&format!("host-{}", self.number));
-        self.observer = Some(Observer::start(&self.name, first, restarts));
+
+        let init_proc_dir = self.realkube.init_proc_dir(&format!("host-{}", self.number));
+        self.observer = Some(RestartObserver::start(&self.name, init_proc_dir, restarts));
     }
 
-    /// Ends all processes of the host at once, as a power failure does. The files stay.
+    /// Kills all processes on the host, as a power failure would. The files are preserved.
     pub(crate) fn power_off(&mut self) {
         self.observer = None;
         self.realkube.run(&["halt", &self.number]);
     }
 
-    /// Returns the name of the node.
+    /// Returns the Kubernetes node name, such as `node-1`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the IP address.
+    /// Returns the host's IP address in the cluster network.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Returns the path on this machine of a path of the host, such as `/etc/kubernetes`.
+    /// Translates a path on the host, such as `/etc/kubernetes`, to a path on this machine.
     pub fn path(&self, path: &str) -> PathBuf {
-        let root = self.realkube.state().join(format!("host-{}", self.number));
+        let root = self.realkube.state_dir().join(format!("host-{}", self.number));
         root.join(path.trim_start_matches('/'))
     }
 
-    /// Reads a file of the host. A missing file is empty.
+    /// Reads a file on the host. Returns an empty string if it is missing or unreadable.
     pub fn read(&self, path: &str) -> String {
         fs::read_to_string(self.path(path)).unwrap_or_default()
     }
 
-    /// Returns the output of a container, as far as the kubelet has kept it.
+    /// Returns all output of a container that the kubelet has retained.
     pub fn log(&self, container: &str) -> String {
         let mut files = self.files("/var/log/pods");
         files.retain(|path, _| {
@@ -85,28 +91,28 @@ impl Host {
         files.values().map(|bytes| String::from_utf8_lossy(bytes)).collect()
     }
 
-    /// Returns a command that runs a shell line as root on the host.
-    pub fn shell(&self, line: &str) -> Command {
-        self.realkube.command(&["on", &self.number, "bash", "-c", line])
+    /// Builds a process that runs a shell command as root on the host.
+    pub fn shell(&self, command: &str) -> Command {
+        self.realkube.command(&["on", &self.number, "bash", "-c", command])
     }
 
-    /// Runs a shell line as root on the host, and returns its output.
+    /// Runs a shell command as root on the host and returns its stdout.
     ///
     /// # Panics
-    /// The line fails.
+    /// Panics if the command fails.
     #[track_caller]
-    pub fn run(&self, line: &str) -> String {
-        let told = self.shell(line).output().expect("the script runs");
-        succeeded(&format!("{}: {line}", self.name), &told)
+    pub fn run(&self, command: &str) -> String {
+        let output = self.shell(command).output().expect("realkube can be spawned");
+        expect_success(&format!("{}: {command}", self.name), &output)
     }
 
-    /// Returns the ids of the processes that have this name, one in a line.
+    /// Returns the IDs of the processes whose command line starts with `name`, one per line.
     pub fn pids(&self, name: &str) -> String {
         self.run(&format!("pgrep -f '^{name}( |$)' || true"))
     }
 
-    /// Changes a manifest with a script of `sed`. The kubelet would take the temporary file of
-    /// `sed -i` for a manifest.
+    /// Edits a static pod manifest with a `sed` script. This avoids `sed -i`, because the kubelet
+    /// would mistake its temporary file for a manifest.
     pub fn edit_manifest(&self, name: &str, script: &str) {
         let directory = "/etc/kubernetes/manifests";
         self.run(&format!(
@@ -114,20 +120,20 @@ impl Host {
         ));
     }
 
-    /// Returns every file below a directory with its content, by path.
+    /// Reads all files under a directory recursively, and returns their contents by path.
     pub fn files(&self, directory: &str) -> BTreeMap<PathBuf, Vec<u8>> {
-        let mut all = BTreeMap::new();
-        let mut todo = vec![self.path(directory)];
-        while let Some(directory) = todo.pop() {
+        let mut files = BTreeMap::new();
+        let mut pending_dirs = vec![self.path(directory)];
+        while let Some(directory) = pending_dirs.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let path = entry.path();
                 if path.is_dir() {
-                    todo.push(path);
+                    pending_dirs.push(path);
                 } else if let Ok(bytes) = fs::read(&path) {
-                    all.insert(path, bytes);
+                    files.insert(path, bytes);
                 }
             }
         }
-        all
+        files
     }
 }

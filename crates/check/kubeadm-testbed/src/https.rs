@@ -1,6 +1,6 @@
 //! Blocking HTTP client for API servers and for probes.
 //!
-//! A connection is used again until a request fails. No request is sent twice.
+//! A connection is reused until a request fails. Requests are never retried.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -15,87 +15,99 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde_json::Value;
 
-/// Answer of a server.
+/// HTTP response from a control plane component.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ControlPlaneResponse {
     /// Status code, such as 200.
     pub status: u16,
-    /// Body without its transfer encoding.
+    /// Response body, with the transfer encoding removed.
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// Returns the body as JSON, or `null` if it is none.
+impl ControlPlaneResponse {
+    /// Parses the body as JSON. Returns `null` if it is not valid JSON.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 }
 
-/// Connection to one server, which is opened by the first request.
-pub struct Connection {
+/// HTTP connection to a control plane component, opened lazily by the first request.
+pub struct ControlPlaneConnection {
     address: SocketAddr,
     client: Client,
 }
 
-impl Connection {
-    fn new(address: SocketAddr, tls: Option<Arc<ClientConfig>>, patience: Duration) -> Connection {
-        let client = Client::new(move || connect(address, tls.as_ref(), patience));
-        Connection { address, client }
+impl ControlPlaneConnection {
+    fn new(
+        address: SocketAddr,
+        tls: Option<Arc<ClientConfig>>,
+        timeout: Duration,
+    ) -> ControlPlaneConnection {
+        let client = Client::new(move || connect(address, tls.as_ref(), timeout));
+        ControlPlaneConnection { address, client }
     }
 
-    /// Returns a connection for probes: the certificate of the server is not checked, as in a
-    /// kubelet.
-    pub fn probe(address: SocketAddr, tls: bool, patience: Duration) -> Connection {
-        let tls = tls.then(|| {
+    /// Creates a connection for health probes. Like the kubelet, it does not verify the server's
+    /// certificate.
+    pub fn for_probe(
+        address: SocketAddr,
+        use_tls: bool,
+        timeout: Duration,
+    ) -> ControlPlaneConnection {
+        let tls = use_tls.then(|| {
             let provider = Arc::new(aws_lc_rs::default_provider());
             let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
                 .with_safe_default_protocol_versions()
-                .expect("the provider has all versions")
+                .expect("the provider supports the default TLS versions")
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Unchecked(provider)));
+                .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)));
             Arc::new(builder.with_no_client_auth())
         });
-        Connection::new(address, tls, patience)
+        ControlPlaneConnection::new(address, tls, timeout)
     }
 
-    /// Returns a connection to `address` for the user of a kubeconfig file.
+    /// Creates a connection to `address` that authenticates as the first user of a kubeconfig.
     ///
     /// # Errors
-    /// The text is not a kubeconfig with certificates in it.
-    pub fn kubeconfig(text: &str, address: SocketAddr) -> io::Result<Connection> {
-        let file: Value = serde_saphyr::from_str(text).map_err(io::Error::other)?;
-        let word = |path: &str| {
-            file.pointer(path)
+    /// Fails if `text` is not a kubeconfig with a valid CA, client certificate and client key.
+    pub fn from_kubeconfig(text: &str, address: SocketAddr) -> io::Result<ControlPlaneConnection> {
+        let kubeconfig: Value = serde_saphyr::from_str(text).map_err(io::Error::other)?;
+        let string_at = |path: &str| {
+            kubeconfig
+                .pointer(path)
                 .and_then(Value::as_str)
                 .ok_or_else(|| io::Error::other(format!("the kubeconfig has no {path}")))
         };
-        // Each part is in the file, or in one of its own.
-        let pem = |path: &str| match word(&format!("{path}-data")) {
-            Ok(data) => base64(data),
-            Err(_) => std::fs::read(word(path)?),
+        // A certificate or key is either embedded in the kubeconfig or stored in a separate file.
+        let read_pem = |path: &str| match string_at(&format!("{path}-data")) {
+            Ok(data) => decode_base64(data),
+            Err(_) => std::fs::read(string_at(path)?),
         };
+
         let mut roots = RootCertStore::empty();
-        let authority = pem("/clusters/0/cluster/certificate-authority")?;
-        let authority = CertificateDer::from_pem_slice(&authority).map_err(io::Error::other)?;
-        roots.add(authority).map_err(io::Error::other)?;
-        let chain = pem("/users/0/user/client-certificate")?;
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
-        let key = PrivateKeyDer::from_pem_slice(&pem("/users/0/user/client-key")?);
+        let ca_pem = read_pem("/clusters/0/cluster/certificate-authority")?;
+        let ca_certificate = CertificateDer::from_pem_slice(&ca_pem).map_err(io::Error::other)?;
+        roots.add(ca_certificate).map_err(io::Error::other)?;
+
+        let chain_pem = read_pem("/users/0/user/client-certificate")?;
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain_pem).collect();
+        let key = PrivateKeyDer::from_pem_slice(&read_pem("/users/0/user/client-key")?);
         let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain.map_err(io::Error::other)?, key.map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
-        let patience = Duration::from_secs(10);
-        Ok(Connection::new(address, Some(Arc::new(tls)), patience))
+
+        let timeout = Duration::from_secs(10);
+        Ok(ControlPlaneConnection::new(address, Some(Arc::new(tls)), timeout))
     }
 
-    /// Requests `path`.
+    /// Sends a GET request for `path`.
     ///
     /// # Errors
-    /// The server cannot be reached, or its response is no HTTP.
-    pub fn get(&mut self, path: &str) -> io::Result<Answer> {
+    /// Fails if the server is unreachable or its response is not valid HTTP.
+    pub fn get(&mut self, path: &str) -> io::Result<ControlPlaneResponse> {
         self.request("GET", path, "application/json", "")
     }
 
@@ -103,19 +115,20 @@ impl Connection {
     /// connection.
     ///
     /// # Errors
-    /// The server cannot be reached, or its response is no HTTP. The request may have had its
-    /// effect.
+    /// Fails if the server is unreachable or its response is not valid HTTP. The request may
+    /// still have taken effect.
     pub fn request(
         &mut self,
         method: &str,
         path: &str,
-        kind: &str,
+        content_type: &str,
         body: &str,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<ControlPlaneResponse> {
         let host = self.address.to_string();
-        let headers = [("Host", &*host), ("Accept", "application/json"), ("Content-Type", kind)];
+        let headers =
+            [("Host", &*host), ("Accept", "application/json"), ("Content-Type", content_type)];
         let response = self.client.request(method, path, &headers, body.as_bytes())?;
-        Ok(Answer { status: response.status, body: response.body })
+        Ok(ControlPlaneResponse { status: response.status, body: response.body })
     }
 }
 
@@ -123,45 +136,51 @@ impl Connection {
 fn connect(
     address: SocketAddr,
     tls: Option<&Arc<ClientConfig>>,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<Box<dyn Stream>> {
-    let stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     stream.set_nodelay(true)?;
+
     let Some(tls) = tls else { return Ok(Box::new(stream)) };
     let name = ServerName::from(address.ip());
     let session = ClientConnection::new(Arc::clone(tls), name).map_err(io::Error::other)?;
     Ok(Box::new(StreamOwned::new(session, stream)))
 }
 
-/// Decodes base64 with the usual alphabet.
+/// Decodes base64 with the standard alphabet, ignoring padding and newlines.
 ///
 /// # Errors
-/// A character is not in the alphabet.
-pub fn base64(text: &str) -> io::Result<Vec<u8>> {
+/// Fails if a character is not in the alphabet.
+pub fn decode_base64(text: &str) -> io::Result<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = Vec::new();
+
+    let mut bytes = Vec::new();
     let mut bits = 0_u32;
-    let mut held = 0;
+    let mut bit_count = 0;
     for byte in text.bytes().filter(|byte| !b"=\n".contains(byte)) {
-        let value = ALPHABET.iter().position(|known| *known == byte);
-        let value = value.ok_or_else(|| io::Error::other("the text is no base64"))?;
-        bits = bits << 6 | u32::try_from(value).expect("below 64");
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            out.push(u8::try_from(bits >> held & 0xff).expect("eight bits"));
+        let digit = ALPHABET
+            .iter()
+            .position(|symbol| *symbol == byte)
+            .ok_or_else(|| io::Error::other("the text is no base64"))?;
+        bits = bits << 6 | u32::try_from(digit).expect("a base64 digit is below 64");
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            bytes.push(
+                u8::try_from(bits >> bit_count & 0xff).expect("the value is masked to a byte"),
+            );
         }
     }
-    Ok(out)
+    Ok(bytes)
 }
 
 /// Accepts every certificate, as a kubelet's probes do.
 #[derive(Debug)]
-struct Unchecked(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unchecked {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -201,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_is_decoded() {
-        assert_eq!(base64("aGVsbG8=").expect("base64"), b"hello");
+    fn decode_base64_accepts_padded_input() {
+        assert_eq!(decode_base64("aGVsbG8=").expect("base64"), b"hello");
     }
 }

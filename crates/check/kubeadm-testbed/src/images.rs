@@ -1,4 +1,4 @@
-//! The images that the hosts load: ours from `cargo xtask image`, and one of upstream etcd.
+//! Container images for the hosts: Mainstay (from `cargo xtask image`) and upstream etcd.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,64 +6,75 @@ use std::process::Command;
 
 use mainstay_testing::own_programs;
 
-use crate::realkube::{Realkube, succeeded};
+use crate::realkube::{Realkube, expect_success};
 
 /// Root of the repository.
 pub(crate) const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../..");
 
-/// The program with which the members of a cluster begin.
-pub enum Members {
-    /// Mainstay.
-    Ours,
-    /// The path of an `etcd` of Go.
-    Go(PathBuf),
+/// The etcd implementation with which a cluster is created.
+pub enum InitialEtcd {
+    /// Mainstay, built from this repository.
+    Mainstay,
+    /// Upstream etcd, with the path of its binary.
+    Upstream(PathBuf),
 }
 
-/// Image files, and the names of the images of etcd.
-pub(crate) struct Images {
+/// The image files to load on each host, and the names of the etcd images.
+pub(crate) struct ContainerImages {
     pub(crate) files: Vec<String>,
-    pub(crate) ours: String,
-    /// The image with which the members begin.
-    pub(crate) first: String,
-    /// Directory of our programs, as the image has them.
-    pub(crate) programs: PathBuf,
+    pub(crate) mainstay_image: String,
+    /// Name of the etcd image with which the cluster is created.
+    pub(crate) initial_image: String,
+    /// Directory that contains the same Mainstay binaries as the image.
+    pub(crate) binary_dir: PathBuf,
 }
 
-impl Images {
-    /// Builds our programs unless they are up to date, and makes the images.
-    pub(crate) fn make(realkube: &Realkube, members: &Members) -> Images {
-        let built = own_programs::build_directory().expect("a running program has a path");
-        own_programs::build(env!("CARGO"), &built, &["xtask"], &[]).expect("xtask builds");
-        let images = realkube.directory.join("images");
-        let mut xtask = Command::new(built.join("xtask"));
+impl ContainerImages {
+    /// Builds the Mainstay binaries if they are out of date, and then the images.
+    pub(crate) fn build(realkube: &Realkube, initial_etcd: &InitialEtcd) -> ContainerImages {
+        let build_dir = own_programs::build_directory().expect("a running program has a path");
+        own_programs::build(env!("CARGO"), &build_dir, &["xtask"], &[]).expect("xtask builds");
+
+        let image_dir = realkube.directory.join("images");
+        let mut xtask = Command::new(build_dir.join("xtask"));
         xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=dev"]);
-        run(xtask.arg("--to").arg(&images));
+        run_checked(xtask.arg("--to").arg(&image_dir));
+
         let manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
-        let ours = manifest.lines().find_map(|line| line.strip_prefix("    image: "));
-        let ours = ours.expect("the manifest names our image").to_owned();
-        let first = match members {
-            Members::Ours => ours.clone(),
-            Members::Go(etcd) => go_image(realkube, etcd, &images.join("go.tar")),
+        let mainstay_image = manifest
+            .lines()
+            .find_map(|line| line.strip_prefix("    image: "))
+            .expect("the manifest names the Mainstay image")
+            .to_owned();
+        let initial_image = match initial_etcd {
+            InitialEtcd::Mainstay => mainstay_image.clone(),
+            InitialEtcd::Upstream(etcd) => {
+                build_upstream_image(realkube, etcd, &image_dir.join("go.tar"))
+            }
         };
-        let paths = fs::read_dir(images).expect("a directory").flatten().map(|file| file.path());
+
+        let paths = fs::read_dir(image_dir)
+            .expect("the directory is accessible")
+            .flatten()
+            .map(|file| file.path());
         let (directories, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
-        let programs = directories.into_iter().next().expect("xtask leaves the programs there");
+        let binary_dir = directories.into_iter().next().expect("xtask creates a binary directory");
         let files = files.iter().map(|file| file.display().to_string()).collect();
-        Images { files, ours, first, programs }
+        ContainerImages { files, mainstay_image, initial_image, binary_dir }
     }
 }
 
-/// Writes an image of `etcd` to `file`, and returns its name.
-fn go_image(realkube: &Realkube, etcd: &Path, file: &Path) -> String {
-    let told = run(Command::new(etcd).arg("--version"));
-    let version = told.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-    let name = format!("localhost/go/etcd:{}-0", version.expect("a version"));
-    run(realkube.command(&["image", &name]).arg(file).arg(etcd));
+/// Writes an image containing the binary `etcd` to `file`, and returns the image name.
+fn build_upstream_image(realkube: &Realkube, etcd: &Path, file: &Path) -> String {
+    let output = run_checked(Command::new(etcd).arg("--version"));
+    let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+    let name = format!("localhost/go/etcd:{}-0", version.expect("etcd prints its version"));
+    run_checked(realkube.command(&["image", &name]).arg(file).arg(etcd));
     name
 }
 
 #[track_caller]
-fn run(command: &mut Command) -> String {
-    let told = command.output().expect("the program runs");
-    succeeded(&format!("{command:?}"), &told)
+fn run_checked(command: &mut Command) -> String {
+    let output = command.output().expect("the command can be spawned");
+    expect_success(&format!("{command:?}"), &output)
 }

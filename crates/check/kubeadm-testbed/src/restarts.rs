@@ -1,4 +1,4 @@
-//! Times in which components were away because somebody changed their manifests.
+//! Records the outages of control plane components that are caused by manifest changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -6,133 +6,179 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
-use crate::https::Connection;
+use crate::https::ControlPlaneConnection;
 use crate::realkube::enter_network;
 
-/// Interval between two looks at the processes of a host.
-const INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout of a probe.
+/// Interval between two scans of a host's processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout of a readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The components, each with the port and the path at which it says that it is ready.
-const COMPONENTS: [(&str, u16, &str); 4] = [
-    ("etcd", 2381, "/health"),
-    ("kube-apiserver", 6443, "/readyz"),
-    ("kube-controller-manager", 10257, "/healthz"),
-    ("kube-scheduler", 10259, "/healthz"),
+/// The readiness endpoints of the monitored components.
+const PROBES: [ReadinessProbe; 4] = [
+    ReadinessProbe { container: "etcd", port: 2381, path: "/health" },
+    ReadinessProbe { container: "kube-apiserver", port: 6443, path: "/readyz" },
+    ReadinessProbe { container: "kube-controller-manager", port: 10257, path: "/healthz" },
+    ReadinessProbe { container: "kube-scheduler", port: 10259, path: "/healthz" },
 ];
 
-/// Time in which a component was away.
+#[derive(Clone, Copy)]
+struct ReadinessProbe {
+    container: &'static str,
+    port: u16,
+    path: &'static str,
+}
+
+/// A period during which a component was down because its manifest had changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Away {
+pub struct ComponentOutage {
     /// Name of the host.
     pub host: String,
     /// Name of the container.
     pub container: &'static str,
-    /// Time at which the old process was seen to be gone.
-    pub from: Instant,
-    /// Latest time at which the component was certainly away. A probe may notice its return late.
-    pub confirmed: Instant,
-    /// Time at which the next process was ready, if there was one.
-    pub until: Option<Instant>,
+    /// When the old process was first found to be missing.
+    pub started_at: Instant,
+    /// The last time the component was known to be down. A probe may detect its recovery late.
+    pub last_seen_down_at: Instant,
+    /// When the new process was found to be ready, or `None` while the outage lasts.
+    pub recovered_at: Option<Instant>,
 }
 
-impl fmt::Display for Away {
+impl fmt::Display for ComponentOutage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Away { host, container, from, until, .. } = self;
-        match until {
-            Some(until) => write!(f, "{container} of {host} was away {:.1?}", *until - *from),
+        let ComponentOutage { host, container, started_at, recovered_at, .. } = self;
+        match recovered_at {
+            Some(recovered_at) => {
+                write!(f, "{container} of {host} was away {:.1?}", *recovered_at - *started_at)
+            }
             None => write!(f, "{container} of {host} is away"),
         }
     }
 }
 
-/// The restarts of all hosts.
-pub(crate) type Restarts = Arc<Mutex<Vec<Away>>>;
+/// The outages of all hosts, shared between the observer threads.
+pub(crate) type OutageLog = Arc<Mutex<Vec<ComponentOutage>>>;
 
-/// A thread that notes the restarts of one host, until this value is dropped.
-pub(crate) struct Observer {
-    _running: Sender<()>,
+/// A thread that records the restarts on one host until this value is dropped.
+pub(crate) struct RestartObserver {
+    /// Dropping the sender disconnects the channel, which stops the thread.
+    _stop_sender: Sender<()>,
 }
 
-impl Observer {
-    /// Starts the thread. `first` is the directory in `/proc` of the host's first process.
-    pub(crate) fn start(host: &str, first: PathBuf, restarts: &Restarts) -> Observer {
-        let (running, ended) = channel();
+impl RestartObserver {
+    /// Starts the thread. `init_proc_dir` is the `/proc` directory of the host's init process.
+    pub(crate) fn start(
+        host: &str,
+        init_proc_dir: PathBuf,
+        restarts: &OutageLog,
+    ) -> RestartObserver {
+        let (stop_sender, stop_receiver) = channel();
         let host = host.to_owned();
         let restarts = Arc::clone(restarts);
+
         thread::spawn(move || {
-            enter_network(&first);
-            let mut all = COMPONENTS.map(|probe| Component { probe, ready: None, gone: None });
-            while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let root = first.join("root");
-                let processes = processes(&first);
-                for component in &mut all {
-                    let process = processes.iter().find(|(_, name)| name == component.probe.0);
-                    component.look(&host, &root, process.map(|(pid, _)| pid), &restarts);
+            enter_network(&init_proc_dir);
+            let mut monitors =
+                PROBES.map(|probe| ComponentMonitor { probe, last_ready: None, down_since: None });
+            while stop_receiver.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let root = init_proc_dir.join("root");
+                let processes = list_processes(&init_proc_dir);
+                for monitor in &mut monitors {
+                    let process =
+                        processes.iter().find(|(_, name)| name == monitor.probe.container);
+                    monitor.poll(&host, &root, process.map(|(proc_dir, _)| proc_dir), &restarts);
                 }
             }
         });
-        Observer { _running: running }
+        RestartObserver { _stop_sender: stop_sender }
     }
 }
 
-/// Returns id and program of each process of a host.
-fn processes(first: &Path) -> Vec<(PathBuf, String)> {
-    let named = |entry: fs::DirEntry| {
-        let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
-        Some((entry.path(), line.split('\0').next()?.to_owned()))
+/// Returns the `/proc` directory and the command name of each process on a host.
+fn list_processes(init_proc_dir: &Path) -> Vec<(PathBuf, String)> {
+    let read_process = |entry: fs::DirEntry| {
+        let cmdline = fs::read_to_string(entry.path().join("cmdline")).ok()?;
+        Some((entry.path(), cmdline.split('\0').next()?.to_owned()))
     };
-    let entries = fs::read_dir(first.join("root/proc")).into_iter().flatten().flatten();
-    entries.filter_map(named).collect()
+    let entries = fs::read_dir(init_proc_dir.join("root/proc")).into_iter().flatten().flatten();
+    entries.filter_map(read_process).collect()
 }
 
-/// State of one component of a host.
-struct Component {
-    probe: (&'static str, u16, &'static str),
-    /// The process that was ready last, with its manifest.
-    ready: Option<(PathBuf, String)>,
-    /// Time since which that process is gone.
-    gone: Option<Instant>,
+/// Tracks the availability of one component on one host.
+struct ComponentMonitor {
+    probe: ReadinessProbe,
+    /// The most recent process that passed the readiness probe.
+    last_ready: Option<ReadyProcess>,
+    /// When that process was first found to be missing.
+    down_since: Option<Instant>,
 }
 
-impl Component {
-    fn look(&mut self, host: &str, root: &Path, process: Option<&PathBuf>, restarts: &Restarts) {
-        let (container, port, path) = self.probe;
-        if process.is_some() && process == self.ready.as_ref().map(|(process, _)| process) {
+struct ReadyProcess {
+    proc_dir: PathBuf,
+    /// Contents of the component's manifest when the process became ready.
+    manifest: String,
+}
+
+impl ComponentMonitor {
+    /// Opens, extends or closes the component's outage, given its current `process`, if any.
+    fn poll(&mut self, host: &str, root: &Path, process: Option<&PathBuf>, restarts: &OutageLog) {
+        let ReadinessProbe { container, port, path } = self.probe;
+        if self.last_ready.as_ref().is_some_and(|last_ready| process == Some(&last_ready.proc_dir))
+        {
             return;
         }
+
         let now = Instant::now();
-        let from = *self.gone.get_or_insert(now);
-        let mut probe =
-            Connection::probe(([127, 0, 0, 1], port).into(), container != "etcd", PROBE_TIMEOUT);
-        let ready = process.filter(|_| probe.get(path).is_ok_and(|answer| answer.status == 200));
-        let manifest = root.join(format!("etc/kubernetes/manifests/{container}.yaml"));
-        let manifest = fs::read_to_string(manifest).unwrap_or_default();
-        let mut all = restarts.lock().expect("no observer panics");
-        let is_open =
-            |away: &Away| away.host == host && away.container == container && away.until.is_none();
-        // A process that ends by itself, as after a lost election, is no restart.
-        if !all.iter().any(is_open) && self.ready.as_ref().is_some_and(|(_, old)| *old != manifest)
-        {
-            all.push(Away { host: host.to_owned(), container, from, confirmed: from, until: None });
+        let started_at = *self.down_since.get_or_insert(now);
+        let mut connection = ControlPlaneConnection::for_probe(
+            ([127, 0, 0, 1], port).into(),
+            container != "etcd",
+            PROBE_TIMEOUT,
+        );
+        let ready_process =
+            process.filter(|_| connection.get(path).is_ok_and(|response| response.status == 200));
+
+        let manifest_path = root.join(format!("etc/kubernetes/manifests/{container}.yaml"));
+        let manifest = fs::read_to_string(manifest_path).unwrap_or_default();
+        let has_new_manifest =
+            self.last_ready.as_ref().is_some_and(|last_ready| last_ready.manifest != manifest);
+
+        let mut outages = restarts.lock().expect("no observer panics");
+        let is_ongoing = |outage: &ComponentOutage| {
+            outage.host == host && outage.container == container && outage.recovered_at.is_none()
+        };
+        // A process that exits on its own, for example after losing an election, is not counted.
+        if has_new_manifest && !outages.iter().any(is_ongoing) {
+            outages.push(ComponentOutage {
+                host: host.to_owned(),
+                container,
+                started_at,
+                last_seen_down_at: started_at,
+                recovered_at: None,
+            });
         }
-        if let Some(away) = all.iter_mut().find(|away| is_open(away)) {
-            match ready {
-                Some(_) => away.until = Some(Instant::now()),
-                None => away.confirmed = now,
+        if let Some(outage) = outages.iter_mut().find(|outage| is_ongoing(outage)) {
+            match ready_process {
+                Some(_) => outage.recovered_at = Some(Instant::now()),
+                None => outage.last_seen_down_at = now,
             }
         }
-        if let Some(process) = ready {
-            (self.ready, self.gone) = (Some((process.clone(), manifest)), None);
+
+        if let Some(proc_dir) = ready_process {
+            self.last_ready = Some(ReadyProcess { proc_dir: proc_dir.clone(), manifest });
+            self.down_since = None;
         }
     }
 }
 
-/// Returns the pairs of components that were away at the same time. `restarts` are in their order.
-pub fn overlaps(restarts: &[Away]) -> Vec<String> {
-    let pairs = restarts.windows(2);
-    let together = pairs.filter(|pair| pair[0].until.is_none() || pair[0].confirmed > pair[1].from);
-    together.map(|pair| format!("{}, and {}", pair[0], pair[1])).collect()
+/// Describes each pair of consecutive outages that overlap. `restarts` must be sorted by time.
+pub fn find_overlapping_outages(restarts: &[ComponentOutage]) -> Vec<String> {
+    restarts
+        .windows(2)
+        .filter(|pair| {
+            pair[0].recovered_at.is_none() || pair[0].last_seen_down_at > pair[1].started_at
+        })
+        .map(|pair| format!("{}, and {}", pair[0], pair[1]))
+        .collect()
 }
 
 #[cfg(test)]
@@ -140,15 +186,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn components_that_are_away_together_are_found() {
-        let begun = Instant::now();
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        let from = at(30);
-        let confirmed = at(38);
-        let until = Some(at(40));
-        let first = Away { host: "a".to_owned(), container: "etcd", from, confirmed, until };
-        let with =
-            |from| overlaps(&[first.clone(), Away { from: at(from), ..first.clone() }]).len();
-        assert_eq!((with(37), with(38)), (1, 0));
+    fn outages_overlap_only_while_first_is_confirmed_down() {
+        let start = Instant::now();
+        let after_secs = |seconds| start + Duration::from_secs(seconds);
+        let started_at = after_secs(30);
+        let last_seen_down_at = after_secs(38);
+        let recovered_at = Some(after_secs(40));
+        let outage = ComponentOutage {
+            host: "a".to_owned(),
+            container: "etcd",
+            started_at,
+            last_seen_down_at,
+            recovered_at,
+        };
+        let count_overlaps = |start_secs| {
+            let next_outage =
+                ComponentOutage { started_at: after_secs(start_secs), ..outage.clone() };
+            find_overlapping_outages(&[outage.clone(), next_outage]).len()
+        };
+
+        assert_eq!(count_overlaps(37), 1);
+        assert_eq!(count_overlaps(38), 0);
     }
 }

@@ -1,31 +1,34 @@
-//! Waits for conditions that a command has to show, with a pause between two commands.
+//! Polls until a condition holds.
 
 use std::fmt::Debug;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Timeout of every wait. Keys are exchanged in minutes, and the only purpose is to end a hang.
-const PATIENCE: Duration = Duration::from_secs(900);
-/// First pause between two looks. A long wait looks less often.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Timeout of every wait. It only guards against hangs, and a key rotation can take minutes.
+const TIMEOUT: Duration = Duration::from_secs(900);
+/// Initial delay between polls. The delay grows as the wait goes on.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Looks until `holds` accepts the value, and returns it. The panic's message has the last value.
+/// Calls `poll` until its result satisfies `predicate`, and returns that result.
 ///
 /// # Panics
-/// No value is accepted for 15 minutes.
+/// Panics after 15 minutes, with `description` and the last result in the message.
 #[track_caller]
 pub fn eventually<T: Debug>(
-    what: &str,
-    mut look: impl FnMut() -> T,
-    holds: impl Fn(&T) -> bool,
+    description: &str,
+    mut poll: impl FnMut() -> T,
+    predicate: impl Fn(&T) -> bool,
 ) -> T {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        let seen = look();
-        if holds(&seen) {
-            return seen;
+        let value = poll();
+        if predicate(&value) {
+            return value;
         }
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; last: {seen:?}");
-        thread::sleep((begun.elapsed() / 10).clamp(PAUSE, PAUSE * 4));
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "not within {TIMEOUT:?}: {description}; last: {value:?}"
+        );
+        thread::sleep((start.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MIN_POLL_INTERVAL * 4));
     }
 }

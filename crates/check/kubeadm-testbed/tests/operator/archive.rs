@@ -1,21 +1,21 @@
-//! The procedures of `docs/archive.md`: one patch, an undo, and a restore by one command.
+//! Scenarios from `docs/archive.md`: enabling the archive, undoing a deletion, and restoring.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use mainstay_kubeadm_testbed::eventually;
 
-use crate::kit::{Scenario, say};
+use crate::fixture::{OperatorFixture, print_progress};
 
-/// Each host has an archive of its own there.
-const URL: &str = "file:///var/lib/etcd-archive";
-/// The commands for this host's archive, with timeouts for a busy machine.
-const ARCHIVE: &str =
+/// A local directory, so each host has its own archive.
+const ARCHIVE_URL: &str = "file:///var/lib/etcd-archive";
+/// Prefix of the commands for a host's archive, with timeouts long enough for a busy machine.
+const ARCHIVE_COMMAND: &str =
     "etcdctl --dial-timeout=5m --command-timeout=5m --keepalive-timeout=5m --kubeadm archive";
-/// ConfigMaps in the namespace that is deleted.
-const CONFIG_MAPS: usize = 1000;
+/// Number of ConfigMaps to create in the namespace that is deleted.
+const CONFIG_MAP_COUNT: usize = 1000;
 
-const SHOP: &str = r#"
+const SHOP_MANIFEST: &str = r#"
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop}
@@ -49,10 +49,10 @@ spec:
   scope: Namespaced
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
 "#;
-const CART: &str =
+const CART_MANIFEST: &str =
     "{apiVersion: example.org/v1, kind: Cart, metadata: {name: one, namespace: shop}}";
-/// A StatefulSet whose owner is a Cart, so that its pod has two owners above it.
-const OWNED: &str = r#"
+/// A StatefulSet owned by a Cart, which gives its pod a chain of two owners.
+const STATEFUL_SET_MANIFEST: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -65,8 +65,8 @@ spec:
     metadata: {labels: {app: db}}
     spec: {containers: [{name: c, image: none}], nodeSelector: {nowhere: none}}
 "#;
-/// The lists that have the objects of the namespace.
-const LISTS: [&str; 10] = [
+/// API paths that together list the objects in the `shop` namespace.
+const LIST_PATHS: [&str; 10] = [
     "/api/v1/namespaces/shop/secrets",
     "/api/v1/namespaces/shop/configmaps",
     "/api/v1/namespaces/shop/serviceaccounts",
@@ -79,53 +79,59 @@ const LISTS: [&str; 10] = [
     "/apis/example.org/v1/namespaces/shop/carts",
 ];
 
-pub(crate) fn turn_on(test: &mut Scenario) {
-    test.patch("etcd", &format!(r#"{{"archive": {{"url": "{URL}"}}}}"#));
+pub(crate) fn enable_archive(fixture: &mut OperatorFixture) {
+    fixture.patch("etcd", &format!(r#"{{"archive": {{"url": "{ARCHIVE_URL}"}}}}"#));
     eventually(
-        "the request",
-        || test.status("etcd")["observedRequest"].to_string(),
-        |it| it.contains(URL),
+        "the operator to observe the request",
+        || fixture.status("etcd")["observedRequest"].to_string(),
+        |request| request.contains(ARCHIVE_URL),
     );
-    test.until_latest("etcd");
-    for host in &test.bed.hosts {
+    fixture.wait_for_latest_revision("etcd");
+
+    for host in &fixture.testbed.hosts {
         eventually(
-            "a verification",
+            "the archive to be verified",
             || host.log("etcd-operator"),
             |log| log.contains("archive is verified"),
         );
     }
-    test.until_condition("etcd", "ArchiveDegraded", ("AsExpected", ""));
-    // What kubeadm would write at an upgrade.
-    let line = "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.ClusterConfiguration}' \
+    fixture.wait_for_condition("etcd", "ArchiveDegraded", ("AsExpected", ""));
+
+    // The manifest that kubeadm would write during an upgrade must keep the archive flag.
+    let command = "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.ClusterConfiguration}' \
          >kept.yaml && kubeadm init phase etcd local --config kept.yaml --dry-run >/dev/null && \
          cat /etc/kubernetes/tmp/kubeadm-init-dryrun*/etcd.yaml";
     eventually(
-        "the flag of kubeadm",
-        || test.bed.hosts[0].run(line),
-        |text| text.contains(&format!("--archive-url={URL}")),
+        "kubeadm to generate the archive flag",
+        || fixture.testbed.hosts[0].run(command),
+        |manifest| manifest.contains(&format!("--archive-url={ARCHIVE_URL}")),
     );
 }
 
-/// Types the commands of `docs/kubeadm.md`, twice as an administrator may.
-pub(crate) fn turn_on_by_hand(test: &mut Scenario) {
+/// Runs the commands from `docs/kubeadm.md` twice, to check that repeating them is harmless.
+pub(crate) fn enable_archive_manually(fixture: &mut OperatorFixture) {
     let page = include_str!("../../../../../docs/kubeadm.md");
-    let section = page.split("\n## Continuous backup\n").nth(1).expect("the section");
+    let section = page.split("\n## Continuous backup\n").nth(1).expect("the section exists");
     let commands = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh\n"));
-    (0..2).for_each(|_| _ = test.bed.hosts[0].run(commands.expect("a block of commands")));
-    until_restorable(test);
+
+    for _ in 0..2 {
+        fixture.testbed.hosts[0].run(commands.expect("the section has a shell block"));
+    }
+    wait_until_restorable(fixture);
 }
 
-pub(crate) fn upgrade_with_patch(test: &mut Scenario) {
-    crate::single::upgrade(test, "--patches /etc/kubernetes/patches");
-    until_restorable(test);
+pub(crate) fn upgrade_with_patch(fixture: &mut OperatorFixture) {
+    crate::single_host::upgrade(fixture, "--patches /etc/kubernetes/patches");
+    wait_until_restorable(fixture);
 }
 
-/// kubeadm writes the manifest anew, and knows the operator's flags but not its volume.
-pub(crate) fn lose_volume(test: &mut Scenario) {
-    let host = &test.bed.hosts[0];
-    let timelines =
-        || host.run(&format!("{ARCHIVE} status -w json")).matches("\"timeline\"").count();
-    let before = timelines();
+/// kubeadm regenerates the manifest with the operator's flags but without the archive volume.
+pub(crate) fn lose_volume(fixture: &mut OperatorFixture) {
+    let host = &fixture.testbed.hosts[0];
+    let count_timelines =
+        || host.run(&format!("{ARCHIVE_COMMAND} status -w json")).matches("\"timeline\"").count();
+    let initial_timeline_count = count_timelines();
+
     host.run(
         "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.ClusterConfiguration}' \
          >kept.yaml && kubeadm init phase etcd local --config kept.yaml",
@@ -135,40 +141,47 @@ pub(crate) fn lose_volume(test: &mut Scenario) {
         || host.log("etcd"),
         |log| log.contains("has disappeared"),
     );
-    test.until_message("etcd", "ArchiveDegraded", "without the archive's volume");
-    test.redeploy("etcd");
-    test.until_latest("etcd");
-    until_restorable(test);
-    assert_eq!(timelines(), before);
+    fixture.wait_for_message("etcd", "ArchiveDegraded", "without the archive's volume");
+
+    fixture.redeploy("etcd");
+    fixture.wait_for_latest_revision("etcd");
+    wait_until_restorable(fixture);
+    assert_eq!(count_timelines(), initial_timeline_count);
 }
 
-/// Waits until the first host's member calls everything up to now restorable.
-fn until_restorable(test: &Scenario) {
+/// Waits until the restorable time of the first host's member has passed the current time.
+fn wait_until_restorable(fixture: &OperatorFixture) {
     let now = jiff::Timestamp::now().as_second() as f64;
-    let line = "curl -s 127.0.0.1:2381/metrics | sed -n 's/^mainstay_archive_restorable_timestamp_seconds //p'";
+    let command = "curl -s 127.0.0.1:2381/metrics | sed -n 's/^mainstay_archive_restorable_timestamp_seconds //p'";
     eventually(
         "a restorable time",
-        || test.bed.hosts[0].run(line),
-        |it| it.trim().parse().is_ok_and(|time: f64| time > now),
+        || fixture.testbed.hosts[0].run(command),
+        |metric| metric.trim().parse().is_ok_and(|time: f64| time > now),
     );
 }
 
-pub(crate) fn turn_off(test: &mut Scenario) {
-    test.patch("etcd", r#"{"archive": null}"#);
-    let look = || test.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").to_string();
-    eventually("a configuration for upstream etcd", look, |text| !text.contains("archive-url"));
+pub(crate) fn disable_archive(fixture: &mut OperatorFixture) {
+    fixture.patch("etcd", r#"{"archive": null}"#);
+    let read_config =
+        || fixture.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").to_string();
+    eventually("a configuration for upstream etcd", read_config, |config| {
+        !config.contains("archive-url")
+    });
+
     eventually(
-        "the request",
-        || test.status("etcd")["observedRequest"].to_string(),
-        |it| !it.contains(URL),
+        "the operator to observe the request",
+        || fixture.status("etcd")["observedRequest"].to_string(),
+        |request| !request.contains(ARCHIVE_URL),
     );
-    test.until_latest("etcd");
-    assert!(!test.bed.hosts[0].read("/etc/kubernetes/manifests/etcd.yaml").contains("--archive"));
+    fixture.wait_for_latest_revision("etcd");
+    assert!(
+        !fixture.testbed.hosts[0].read("/etc/kubernetes/manifests/etcd.yaml").contains("--archive")
+    );
 }
 
 /// Returns a time at which the first host has applied everything that was acknowledged.
-fn moment(test: &Scenario) -> String {
-    test.etcdctl("get health");
+fn capture_restore_time(fixture: &OperatorFixture) -> String {
+    fixture.etcdctl("get health");
     let time = jiff::Timestamp::now();
     eventually("a later time", jiff::Timestamp::now, |now| {
         now.as_millisecond() > time.as_millisecond() + 1
@@ -176,78 +189,116 @@ fn moment(test: &Scenario) -> String {
     format!("{time:.3}")
 }
 
-/// Waits until the first host's archive goes beyond a time.
-fn until_archived(test: &Scenario, time: &str) {
-    let status = || test.bed.hosts[0].run(&format!("{ARCHIVE} status -w json"));
-    eventually(time, status, |all| all.rsplit_once(r#""to":""#).is_some_and(|(_, to)| to > time));
+/// Waits until the first host's archive extends past `time`.
+fn wait_until_archived(fixture: &OperatorFixture, time: &str) {
+    let read_status = || fixture.testbed.hosts[0].run(&format!("{ARCHIVE_COMMAND} status -w json"));
+    eventually(time, read_status, |status| {
+        status.rsplit_once(r#""to":""#).is_some_and(|(_, end_time)| end_time > time)
+    });
 }
 
-/// Returns the UIDs in each of [`LISTS`].
-fn uids(test: &Scenario) -> [BTreeSet<String>; 10] {
-    LISTS.map(|path| {
-        let items = test.get(path)["items"].take();
-        items.as_array().into_iter().flatten().map(|it| it["metadata"]["uid"].to_string()).collect()
+/// Returns the UIDs of the objects under each of the [`LIST_PATHS`].
+fn list_object_uids(fixture: &OperatorFixture) -> [BTreeSet<String>; 10] {
+    LIST_PATHS.map(|path| {
+        let items = fixture.get(path)["items"].take();
+        items
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|object| object["metadata"]["uid"].to_string())
+            .collect()
     })
 }
 
-pub(crate) fn undo(test: &mut Scenario) {
-    let create =
-        |objects: &str| test.bed.type_in(&format!("kubectl apply -f - <<'END'\n{objects}\nEND"));
-    create(SHOP);
-    create(CART);
-    let cart = test.get("/apis/example.org/v1/namespaces/shop/carts/one")["metadata"]["uid"].take();
-    create(&OWNED.replace("UID", &cart.to_string()));
-    let host = &test.bed.hosts[0];
-    let map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: c&}}";
+pub(crate) fn undo_namespace_deletion(fixture: &mut OperatorFixture) {
+    let apply_manifest = |objects: &str| {
+        fixture.testbed.run_as_admin(&format!("kubectl apply -f - <<'END'\n{objects}\nEND"))
+    };
+    apply_manifest(SHOP_MANIFEST);
+    apply_manifest(CART_MANIFEST);
+    let cart_uid =
+        fixture.get("/apis/example.org/v1/namespaces/shop/carts/one")["metadata"]["uid"].take();
+    apply_manifest(&STATEFUL_SET_MANIFEST.replace("UID", &cart_uid.to_string()));
+
+    let host = &fixture.testbed.hosts[0];
+    let config_map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: c&}}";
     host.run(&format!(
-        "seq {CONFIG_MAPS} | sed 's/.*/---\\n{map}/' | kubectl -n shop create -f - >/dev/null"
+        "seq {CONFIG_MAP_COUNT} | sed 's/.*/---\\n{config_map}/' | kubectl -n shop create -f - >/dev/null"
     ));
-    let counts = [1, CONFIG_MAPS + 1, 1, 1, 3, 1, 1, 1, 1, 1];
-    let before =
-        eventually("all objects", || uids(test), |all| all.each_ref().map(BTreeSet::len) == counts);
-    let time = moment(test);
-    test.bed.type_in("kubectl delete --ignore-not-found --timeout=10m namespace/shop");
-    test.create_secret("meanwhile");
+    let expected_counts = [1, CONFIG_MAP_COUNT + 1, 1, 1, 3, 1, 1, 1, 1, 1];
+    let original_uids = eventually(
+        "all objects",
+        || list_object_uids(fixture),
+        |uids| uids.each_ref().map(BTreeSet::len) == expected_counts,
+    );
+
+    // Delete the namespace and compact, so that only the archive still has its objects.
+    let time = capture_restore_time(fixture);
+    fixture.testbed.run_as_admin("kubectl delete --ignore-not-found --timeout=10m namespace/shop");
+    fixture.create_secret("meanwhile");
     let revision =
-        test.get("/api/v1/namespaces/default/secrets/meanwhile")["metadata"]["resourceVersion"]
+        fixture.get("/api/v1/namespaces/default/secrets/meanwhile")["metadata"]["resourceVersion"]
             .take();
-    test.etcdctl(&format!("compact --physical {}", revision.as_str().expect("a revision")));
-    until_archived(test, &moment(test));
-    let changes = host.run(&format!("{ARCHIVE} changes --since {time} --namespace shop"));
+    fixture.etcdctl(&format!(
+        "compact --physical {}",
+        revision.as_str().expect("the resource version is valid")
+    ));
+    wait_until_archived(fixture, &capture_restore_time(fixture));
+
+    let changes = host.run(&format!("{ARCHIVE_COMMAND} changes --since {time} --namespace shop"));
     assert!(changes.contains("deleted  /registry/secrets/shop/db\n"), "{changes}");
-    let begun = Instant::now();
-    let done = host.run(&format!("{ARCHIVE} undo --namespace shop --apply"));
-    say(&format!("{} in {:.0?}", done.lines().last().unwrap_or_default(), begun.elapsed()));
-    assert_eq!(uids(test), before);
-    // The controllers know all objects, and take the namespace for a living one.
-    test.bed.type_in("kubectl -n shop create quota all --hard=count/configmaps=9999");
-    let used = || test.get("/api/v1/namespaces/shop/resourcequotas/all")["status"]["used"].take();
-    eventually("the count of the controllers", used, |it| it["count/configmaps"] == "1001");
-    let taken =
+
+    let start = Instant::now();
+    let output = host.run(&format!("{ARCHIVE_COMMAND} undo --namespace shop --apply"));
+    print_progress(&format!(
+        "{} in {:.0?}",
+        output.lines().last().unwrap_or_default(),
+        start.elapsed()
+    ));
+    assert_eq!(list_object_uids(fixture), original_uids);
+
+    // The controllers must see all restored objects and treat the namespace as active.
+    fixture.testbed.run_as_admin("kubectl -n shop create quota all --hard=count/configmaps=9999");
+    let read_quota_usage =
+        || fixture.get("/api/v1/namespaces/shop/resourcequotas/all")["status"]["used"].take();
+    eventually("the quota usage to be updated", read_quota_usage, |usage| {
+        usage["count/configmaps"] == "1001"
+    });
+    let conflict_output =
         host.run("kubectl create service nodeport other --tcp=80 --node-port=30080 2>&1 || true");
-    assert!(taken.contains("already allocated"), "{taken}");
-    assert_eq!(uids(test), before);
-    assert!(test.has_secret(0, "meanwhile"));
+    assert!(conflict_output.contains("already allocated"), "{conflict_output}");
+
+    assert_eq!(list_object_uids(fixture), original_uids);
+    assert!(fixture.has_secret(0, "meanwhile"));
     host.run("! grep -rq plain-canary /var/lib/etcd-archive");
 }
 
-/// Restores the state from before `mistake`.
-pub(crate) fn restore(test: &mut Scenario, mistake: impl FnOnce(&mut Scenario)) {
-    test.create_secret("archived");
-    let time = moment(test);
-    test.create_secret("too-late");
-    mistake(test);
-    test.end_load();
-    until_archived(test, &time);
-    let hosts = &test.bed.hosts;
-    say(&hosts[0].run(&format!("cluster-restore.sh --archive --to-time {time}")));
-    assert_eq!(test.etcdctl("member list").matches(" false").count(), hosts.len());
-    for (n, host) in hosts.iter().enumerate() {
-        assert!(test.has_secret(n, "archived") && !test.has_secret(n, "too-late"));
-        let name = format!("restored-{n}");
-        test.create_secret(&format!("{name} --server=https://{}:6443", host.address()));
-        assert!((0..hosts.len()).all(|reader| test.has_secret(reader, &name)));
+/// Runs `make_mistake`, and then restores the cluster to a point in time before it.
+pub(crate) fn restore_to_time(
+    fixture: &mut OperatorFixture,
+    make_mistake: impl FnOnce(&mut OperatorFixture),
+) {
+    fixture.create_secret("archived");
+    let time = capture_restore_time(fixture);
+    fixture.create_secret("too-late");
+    make_mistake(fixture);
+    fixture.stop_workload();
+
+    wait_until_archived(fixture, &time);
+    let hosts = &fixture.testbed.hosts;
+    print_progress(&hosts[0].run(&format!("cluster-restore.sh --archive --to-time {time}")));
+
+    assert_eq!(fixture.etcdctl("member list").matches(" false").count(), hosts.len());
+    for (host_index, host) in hosts.iter().enumerate() {
+        assert!(
+            fixture.has_secret(host_index, "archived")
+                && !fixture.has_secret(host_index, "too-late")
+        );
+        let name = format!("restored-{host_index}");
+        fixture.create_secret(&format!("{name} --server=https://{}:6443", host.address()));
+        assert!((0..hosts.len()).all(|reader| fixture.has_secret(reader, &name)));
     }
-    until_archived(test, &moment(test));
-    test.new_load();
+
+    wait_until_archived(fixture, &capture_restore_time(fixture));
+    fixture.start_workload();
 }

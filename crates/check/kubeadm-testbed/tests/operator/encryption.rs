@@ -1,180 +1,254 @@
-//! Encryption of Secrets and ConfigMaps, rotation of the keys, and the way back.
+//! Scenarios for encrypting Secrets and ConfigMaps, rotating keys, and decrypting again.
 
 use std::fs;
 
-use mainstay_kubeadm_testbed::{base64, eventually};
+use mainstay_kubeadm_testbed::{decode_base64, eventually};
 
-use crate::kit::Scenario;
+use crate::fixture::OperatorFixture;
 
-/// Condition with OpenShift's name.
-const ENCRYPTED: &str = "Encrypted";
-const COMPLETED: (&str, &str) =
+/// Type of the status condition for encryption, named as in OpenShift.
+const ENCRYPTED_CONDITION: &str = "Encrypted";
+const ENCRYPTION_COMPLETED: (&str, &str) =
     ("EncryptionCompleted", "All resources encrypted: secrets, configmaps");
-const DECRYPTED: (&str, &str) =
+const DECRYPTION_COMPLETED: (&str, &str) =
     ("DecryptionCompleted", "Encryption mode set to identity and everything is decrypted");
 /// Prefix of a value that an API server has encrypted.
-const ANY_KEY: &str = "k8s:enc:";
-/// Encryption file of a host.
-const FILE: &str = "/etc/kubernetes/encryption/config.yaml";
+const ENCRYPTED_VALUE_PREFIX: &str = "k8s:enc:";
+/// Path of the API server's encryption configuration on each host.
+const CONFIG_PATH: &str = "/etc/kubernetes/encryption/config.yaml";
 
-/// Changes the type of encryption as the runbook does, in an editor.
-fn edit(test: &Scenario, kind: &str) {
-    test.bed.type_in(&format!(
-        "KUBE_EDITOR=\"sed -i 's/type: .*/type: {kind}/'\" kubectl edit apiserver"
+/// Changes the encryption type with `kubectl edit`, as the runbook does.
+fn set_encryption_type(fixture: &OperatorFixture, encryption_type: &str) {
+    fixture.testbed.run_as_admin(&format!(
+        "KUBE_EDITOR=\"sed -i 's/type: .*/type: {encryption_type}/'\" kubectl edit apiserver"
     ));
 }
 
-/// Returns the keys of the values that do, or do not, begin with a prefix.
-fn with_prefix(test: &Scenario, prefix: &str, with: bool) -> Vec<String> {
-    let values = [test.stored("/registry/secrets/"), test.stored("/registry/configmaps/")].concat();
+/// Returns the keys of the Secrets and ConfigMaps whose stored values start with `prefix`, or of
+/// all the others if `should_match` is false.
+fn keys_by_value_prefix(
+    fixture: &OperatorFixture,
+    prefix: &str,
+    should_match: bool,
+) -> Vec<String> {
+    let values = [
+        fixture.read_stored_values("/registry/secrets/"),
+        fixture.read_stored_values("/registry/configmaps/"),
+    ]
+    .concat();
     assert!(!values.is_empty());
-    let chosen =
-        values.into_iter().filter(|(_, value)| value.starts_with(prefix.as_bytes()) == with);
-    chosen.map(|(key, _)| key).collect()
+    values
+        .into_iter()
+        .filter(|(_, value)| value.starts_with(prefix.as_bytes()) == should_match)
+        .map(|(key, _)| key)
+        .collect()
 }
 
-fn snapshot(test: &Scenario) -> Vec<u8> {
-    test.etcdctl("snapshot save /tmp/look.db");
-    fs::read(test.bed.hosts[0].path("/tmp/look.db")).expect("a snapshot")
+fn take_snapshot(fixture: &OperatorFixture) -> Vec<u8> {
+    fixture.etcdctl("snapshot save /tmp/look.db");
+    fs::read(fixture.testbed.hosts[0].path("/tmp/look.db")).expect("the snapshot exists")
 }
 
-/// Returns for each member whether its snapshot has a Secret of the clients in plain text.
-fn plain_snapshots(test: &Scenario) -> [bool; 3] {
-    [0, 1, 2].map(|n| {
-        let save = || test.bed.etcdctl(n, "snapshot save /tmp/look.db");
-        eventually("a snapshot", save, |told| told.status.success());
-        test.bed.hosts[n].run("grep -ac 'plain value of' /tmp/look.db || true") != "0\n"
+/// Returns, for each member, whether its snapshot contains a workload Secret in plaintext.
+fn snapshots_contain_plaintext(fixture: &OperatorFixture) -> [bool; 3] {
+    [0, 1, 2].map(|host_index| {
+        let save_snapshot = || fixture.testbed.etcdctl(host_index, "snapshot save /tmp/look.db");
+        eventually("a snapshot", save_snapshot, |output| output.status.success());
+        fixture.testbed.hosts[host_index].run("grep -ac 'plain value of' /tmp/look.db || true")
+            != "0\n"
     })
 }
 
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
-    bytes.windows(part.len()).any(|window| window == part)
+fn contains(haystack: &[u8], needle: &[u8]) -> bool {
+    haystack.windows(needle.len()).any(|window| window == needle)
 }
 
-pub(crate) fn encrypt(test: &mut Scenario) {
-    assert_eq!(plain_snapshots(test), [true; 3]);
-    let restarts = test.restarts_in(|| {
-        edit(test, "aescbc");
-        let seen = test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
-        assert!(seen.iter().any(|(reason, _)| reason == "EncryptionInProgress"), "{seen:#?}");
+pub(crate) fn enable_encryption(fixture: &mut OperatorFixture) {
+    assert_eq!(snapshots_contain_plaintext(fixture), [true; 3]);
+
+    let restarts = fixture.restarts_during(|| {
+        set_encryption_type(fixture, "aescbc");
+        let conditions =
+            fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
+        assert!(
+            conditions.iter().any(|(reason, _)| reason == "EncryptionInProgress"),
+            "{conditions:#?}"
+        );
     });
+
     assert_eq!(restarts.len(), 3, "{restarts:#?}");
-    test.until_message("openshiftapiserver", ENCRYPTED, "All resources encrypted: routes.");
-    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
-    assert_eq!(plain_snapshots(test), [false; 3]);
-    assert_key_is_secret(test);
+    fixture.wait_for_message(
+        "openshiftapiserver",
+        ENCRYPTED_CONDITION,
+        "All resources encrypted: routes.",
+    );
+    assert_eq!(keys_by_value_prefix(fixture, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
+    assert_eq!(snapshots_contain_plaintext(fixture), [false; 3]);
+    assert_key_is_secret(fixture);
 }
 
-/// Rule 9: the key is in no object, event, log or command line. A planted leak must be found.
-fn assert_key_is_secret(test: &Scenario) {
-    let host = &test.bed.hosts[0];
-    let file = host.read(FILE);
-    let text = file.lines().find_map(|line| line.trim().strip_prefix("secret: ")).expect("a key");
-    let key = base64(text).expect("a key");
-    let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+/// Checks rule 9 of `docs/operator.md`: the key appears in no object, event, log or command line.
+/// Then leaks the key deliberately, to show that the search would find it.
+fn assert_key_is_secret(fixture: &OperatorFixture) {
+    let host = &fixture.testbed.hosts[0];
+    let config = host.read(CONFIG_PATH);
+    let key_base64 = config
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("secret: "))
+        .expect("the config has a valid key");
+    let key = decode_base64(key_base64).expect("the config has a valid key");
+    let key_hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
     let is_leaked = || {
-        let lines = host.run("cat /proc/[0-9]*/cmdline /etc/kubernetes/manifests/* || true");
-        let all = [snapshot(test), test.logs().into(), lines.into()].concat();
-        [text.as_bytes(), &key, hex.as_bytes()].iter().any(|form| contains(&all, form))
+        let command_lines =
+            host.run("cat /proc/[0-9]*/cmdline /etc/kubernetes/manifests/* || true");
+        let haystack =
+            [take_snapshot(fixture), fixture.logs().into(), command_lines.into()].concat();
+        [key_base64.as_bytes(), &key, key_hex.as_bytes()]
+            .iter()
+            .any(|encoding| contains(&haystack, encoding))
     };
+
     assert!(!is_leaked());
-    test.bed.type_in(&format!("kubectl annotate --overwrite apiserver cluster planted={hex}"));
+    fixture
+        .testbed
+        .run_as_admin(&format!("kubectl annotate --overwrite apiserver cluster planted={key_hex}"));
     eventually("the planted leak", is_leaked, |is_leaked| *is_leaked);
 }
 
-/// Waits until the operator has proved key `number` or a later one. The condition may not change.
-fn until_key(test: &Scenario, number: u64) {
-    let look = || {
-        assert_eq!(test.condition("kubeapiserver", ENCRYPTED).0, COMPLETED.0);
-        test.status("kubeapiserver")["encryption"]["keyring"].take()
+/// Waits until the operator has verified that all values use key `number` or a later one. The
+/// `Encrypted` condition must not change meanwhile, and nothing may restart.
+fn wait_for_key(fixture: &OperatorFixture, number: u64) {
+    let read_keyring = || {
+        assert_eq!(
+            fixture.condition("kubeapiserver", ENCRYPTED_CONDITION).0,
+            ENCRYPTION_COMPLETED.0
+        );
+        fixture.status("kubeapiserver")["encryption"]["keyring"].take()
     };
-    let restarts = test.restarts_in(|| {
-        eventually("the next key", look, |keyring| {
+    let restarts = fixture.restarts_during(|| {
+        eventually("the next key", read_keyring, |keyring| {
             keyring["proved"] == true && keyring["file"][0]["key"][0].as_u64() >= Some(number)
         });
     });
     assert_eq!(restarts, []);
 }
 
-pub(crate) fn rotate_by_reason(test: &mut Scenario) {
+pub(crate) fn rotate_by_reason(fixture: &mut OperatorFixture) {
     for number in [2, 3] {
-        let reason = format!(r#"{{"encryption": {{"reason": "key {number}"}}}}"#);
-        assert!(test.bed.hosts.iter().all(|host| host.read(FILE).contains("name: \"1\"")));
-        test.patch("kubeapiserver", &format!(r#"{{"unsupportedConfigOverrides": {reason}}}"#));
-        until_key(test, number);
-        assert_eq!(with_prefix(test, &format!("k8s:enc:aescbc:v1:{number}:"), false), [""; 0]);
+        let overrides = format!(r#"{{"encryption": {{"reason": "key {number}"}}}}"#);
+        assert!(
+            fixture.testbed.hosts.iter().all(|host| host.read(CONFIG_PATH).contains("name: \"1\""))
+        );
+        fixture
+            .patch("kubeapiserver", &format!(r#"{{"unsupportedConfigOverrides": {overrides}}}"#));
+        wait_for_key(fixture, number);
+        assert_eq!(
+            keys_by_value_prefix(fixture, &format!("k8s:enc:aescbc:v1:{number}:"), false),
+            [""; 0]
+        );
     }
-    for host in &test.bed.hosts {
-        eventually("the end of key 1", || host.read(FILE).contains("name: \"1\""), |has| !has);
+
+    for host in &fixture.testbed.hosts {
+        eventually(
+            "key 1 to be removed",
+            || host.read(CONFIG_PATH).contains("name: \"1\""),
+            |has_key| !has_key,
+        );
     }
 }
 
-pub(crate) fn rotate_by_time(test: &mut Scenario) {
-    test.install(&["--rotation=10s"]);
-    let newest = || test.status("kubeapiserver")["encryption"]["keyring"]["newest"].take();
-    eventually("a new key", newest, |newest| newest == 2);
-    test.install(&[]);
-    until_key(test, 2);
-    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:2:", false), [""; 0]);
+pub(crate) fn rotate_by_time(fixture: &mut OperatorFixture) {
+    fixture.install(&["--rotation=10s"]);
+    let read_newest_key =
+        || fixture.status("kubeapiserver")["encryption"]["keyring"]["newest"].take();
+    eventually("a new key", read_newest_key, |key_number| key_number == 2);
+    fixture.install(&[]);
+    wait_for_key(fixture, 2);
+    assert_eq!(keys_by_value_prefix(fixture, "k8s:enc:aescbc:v1:2:", false), [""; 0]);
 }
 
-/// kubeadm writes the manifest anew from the cluster's configuration, as `kubeadm upgrade` does.
-pub(crate) fn kubeadm_writes_manifest(test: &mut Scenario) {
-    let first = &test.bed.hosts[0];
-    let before = test.bed.restarts().len();
-    let revision = test.until_latest("kubeapiserver");
-    let restarts = test.restarts_in(|| {
-        first.run(
+/// Regenerates the manifest from the cluster's configuration, as `kubeadm upgrade` does.
+pub(crate) fn regenerate_manifest_with_kubeadm(fixture: &mut OperatorFixture) {
+    let host = &fixture.testbed.hosts[0];
+    let initial_restart_count = fixture.testbed.restarts().len();
+    let revision = fixture.wait_for_latest_revision("kubeapiserver");
+
+    let restarts = fixture.restarts_during(|| {
+        host.run(
             "(sed '/^---/q' kubeadm.yaml; kubectl --kubeconfig /etc/kubernetes/admin.conf get \
              configmap kubeadm-config -n kube-system -o jsonpath='{.data.ClusterConfiguration}') \
              >upgrade.yaml && kubeadm init phase control-plane apiserver --config upgrade.yaml",
         );
-        let manifest = first.read("/etc/kubernetes/manifests/kube-apiserver.yaml");
-        assert!(manifest.contains(&format!("--encryption-provider-config={FILE}")), "{manifest}");
+        let manifest = host.read("/etc/kubernetes/manifests/kube-apiserver.yaml");
+        assert!(
+            manifest.contains(&format!("--encryption-provider-config={CONFIG_PATH}")),
+            "{manifest}"
+        );
+
         let directory =
             format!("/etc/kubernetes/static-pod-resources/kube-apiserver-pod-{revision}");
-        let copy = || first.read(&format!("{directory}/kube-apiserver-pod.yaml"));
-        eventually("the adoption", copy, |copy| *copy == manifest);
-        eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
+        let read_copy = || host.read(&format!("{directory}/kube-apiserver-pod.yaml"));
+        eventually("the operator to adopt the manifest", read_copy, |copy| *copy == manifest);
+        eventually(
+            "the restart",
+            || fixture.testbed.restarts().len(),
+            |count| *count > initial_restart_count,
+        );
     });
-    assert_eq!((restarts.len(), test.until_latest("kubeapiserver")), (1, revision));
+
+    assert_eq!(restarts.len(), 1);
+    assert_eq!(fixture.wait_for_latest_revision("kubeapiserver"), revision);
 }
 
-pub(crate) fn decrypt(test: &mut Scenario) {
-    edit(test, "identity");
-    test.until_condition("kubeapiserver", ENCRYPTED, DECRYPTED);
-    assert_eq!(with_prefix(test, ANY_KEY, true), [""; 0]);
+pub(crate) fn disable_encryption(fixture: &mut OperatorFixture) {
+    set_encryption_type(fixture, "identity");
+    fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, DECRYPTION_COMPLETED);
+    assert_eq!(keys_by_value_prefix(fixture, ENCRYPTED_VALUE_PREFIX, true), [""; 0]);
 }
 
-/// Kills the controller ten times while it rewrites.
-pub(crate) fn encrypt_many(test: &mut Scenario) {
-    test.load().fill(&test.bed, 10_000);
-    edit(test, "aescbc");
-    let batches = || test.logs().matches("values with another key").count();
+/// Encrypts 10,000 Secrets, killing the controller ten times while it rewrites them.
+pub(crate) fn encrypt_many_secrets(fixture: &mut OperatorFixture) {
+    fixture.workload().create_secrets(&fixture.testbed, 10_000);
+    set_encryption_type(fixture, "aescbc");
+
+    let count_batches = || fixture.logs().matches("values with another key").count();
     for kills in 0..10 {
-        let before = batches();
-        eventually(&format!("rewriting after {kills} kills"), batches, |now| *now > before);
-        for host in &test.bed.hosts {
+        let previous_count = count_batches();
+        eventually(&format!("rewriting after {kills} kills"), count_batches, |count| {
+            *count > previous_count
+        });
+        for host in &fixture.testbed.hosts {
             host.run("pkill -9 -f ^mainstay-operator || true");
         }
     }
-    test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
-    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
-    assert_eq!(plain_snapshots(test), [false; 3]);
-    for n in 0..3 {
-        let list = || {
-            let answer = test.bed.server(n).get("/api/v1/namespaces/default/secrets").ok()?;
-            answer.json()["items"].as_array().map(Vec::len)
+
+    fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
+    assert_eq!(keys_by_value_prefix(fixture, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
+    assert_eq!(snapshots_contain_plaintext(fixture), [false; 3]);
+    for host_index in 0..3 {
+        let count_secrets = || {
+            let response = fixture
+                .testbed
+                .connect_to_host(host_index)
+                .get("/api/v1/namespaces/default/secrets")
+                .ok()?;
+            response.json()["items"].as_array().map(Vec::len)
         };
-        eventually("all Secrets", list, |count| *count > Some(10_000));
+        eventually("all Secrets", count_secrets, |count| *count > Some(10_000));
     }
 }
 
-/// A human deletes the object with the salts. New keys must not replace the files.
-pub(crate) fn lose_keyring(test: &mut Scenario) {
-    let files = || -> Vec<String> { test.bed.hosts.iter().map(|host| host.read(FILE)).collect() };
-    let before = files();
-    test.bed.type_in("kubectl delete kubeapiserver cluster --wait=false");
-    test.until_message("kubeapiserver", "EncryptionWaiting", "a key that status.encryption lacks");
-    assert!(files() == before);
+/// Deletes the object that stores the salts. The operator must not overwrite the existing keys.
+pub(crate) fn lose_keyring(fixture: &mut OperatorFixture) {
+    let read_configs = || -> Vec<String> {
+        fixture.testbed.hosts.iter().map(|host| host.read(CONFIG_PATH)).collect()
+    };
+    let original_configs = read_configs();
+    fixture.testbed.run_as_admin("kubectl delete kubeapiserver cluster --wait=false");
+    fixture.wait_for_message(
+        "kubeapiserver",
+        "EncryptionWaiting",
+        "a key that status.encryption lacks",
+    );
+    assert!(read_configs() == original_configs);
 }

@@ -1,18 +1,18 @@
-//! Faults in the cluster, for which the operator waits or refuses.
+//! Scenarios in which a fault must make the operator wait or refuse to act.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mainstay_kubeadm_testbed::eventually;
 
-use crate::kit::Scenario;
+use crate::fixture::OperatorFixture;
 
-/// Time in which a waiting operator must change nothing.
-const WATCHED: Duration = Duration::from_secs(15);
-/// Ends a member so that it stays down.
+/// How long to check that a waiting operator changes nothing.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(15);
+/// Kills a member, after stopping the kubelet so that the member stays down.
 const KILL_MEMBER: &str = "systemctl stop kubelet && pkill -9 -x etcd";
-/// Creates the kind by which programs know OpenShift.
-const OPENSHIFT: &str = "kubectl create -f - <<'END'
+/// Creates the CRD by which an OpenShift cluster is detected.
+const CREATE_OPENSHIFT_CRD: &str = "kubectl create -f - <<'END'
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -28,84 +28,107 @@ spec:
     schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
 END";
 
-/// Checks that no file below `/etc/kubernetes` changes during `fault` and for `time` after it.
-fn assert_files_stay(test: &Scenario, time: Duration, fault: impl FnOnce()) {
-    let files =
-        || -> Vec<_> { test.bed.hosts.iter().map(|host| host.files("/etc/kubernetes")).collect() };
-    let before = files();
-    fault();
-    let begun = Instant::now();
-    while begun.elapsed() < time {
+/// Asserts that `/etc/kubernetes` is unchanged by `inject_fault` and for `duration` afterwards.
+fn assert_files_unchanged(
+    fixture: &OperatorFixture,
+    duration: Duration,
+    inject_fault: impl FnOnce(),
+) {
+    let read_files = || -> Vec<_> {
+        fixture.testbed.hosts.iter().map(|host| host.files("/etc/kubernetes")).collect()
+    };
+    let original_files = read_files();
+    inject_fault();
+
+    let start = Instant::now();
+    while start.elapsed() < duration {
         thread::sleep(Duration::from_secs(1));
-        assert!(files() == before, "files changed after {:?}", begun.elapsed());
+        assert!(read_files() == original_files, "files changed after {:?}", start.elapsed());
     }
 }
 
-pub(crate) fn rollout_waits(test: &mut Scenario) {
-    let waits_for = |words| {
-        assert_files_stay(test, WATCHED, || {
-            test.redeploy("etcd");
-            test.until_message("etcd", "RolloutWaiting", words);
+pub(crate) fn check_rollout_waits_for_nodes(fixture: &mut OperatorFixture) {
+    let assert_waits_for = |message| {
+        assert_files_unchanged(fixture, OBSERVATION_PERIOD, || {
+            fixture.redeploy("etcd");
+            fixture.wait_for_message("etcd", "RolloutWaiting", message);
         });
     };
-    let restarts = test.restarts_in(|| {
-        // The agent ends too, because it may redeploy its own member while that is down.
-        test.bed.hosts[2]
-            .run(&format!("{KILL_MEMBER} && pkill -9 -f '^(sh -c .*)?mainstay-operator'"));
-        waits_for("node-3");
-        test.until_message("etcd", "RolloutWaiting", "node-3 is not ready");
-        test.until_message("etcd", "EtcdMembersDegraded", "2 of 3 members");
-        test.bed.hosts[2].run("systemctl start kubelet");
-        test.until_latest("etcd");
 
-        test.bed.type_in("kubectl cordon node-2");
-        waits_for("node-2 is cordoned");
-        test.bed.type_in("kubectl uncordon node-2");
-        test.until_latest("etcd");
+    let restarts = fixture.restarts_during(|| {
+        // Kill the agent too, because it is allowed to redeploy its own member while it is down.
+        fixture.testbed.hosts[2]
+            .run(&format!("{KILL_MEMBER} && pkill -9 -f '^(sh -c .*)?mainstay-operator'"));
+        assert_waits_for("node-3");
+        fixture.wait_for_message("etcd", "RolloutWaiting", "node-3 is not ready");
+        fixture.wait_for_message("etcd", "EtcdMembersDegraded", "2 of 3 members");
+        fixture.testbed.hosts[2].run("systemctl start kubelet");
+        fixture.wait_for_latest_revision("etcd");
+
+        fixture.testbed.run_as_admin("kubectl cordon node-2");
+        assert_waits_for("node-2 is cordoned");
+        fixture.testbed.run_as_admin("kubectl uncordon node-2");
+        fixture.wait_for_latest_revision("etcd");
     });
-    // The kubelet stops no process if the revision arrives while the killed member is down.
+
+    // There is one restart fewer if the revision arrives while the killed member is still down.
     assert!(matches!(restarts.len(), 5 | 6), "{restarts:#?}");
 }
 
-pub(crate) fn files_stay(test: &mut Scenario) {
-    let bed = &test.bed;
-    assert_files_stay(test, Duration::from_secs(300), || {
-        bed.hosts[1..].iter().for_each(|host| drop(host.run(KILL_MEMBER)));
+pub(crate) fn check_outages_change_no_files(fixture: &mut OperatorFixture) {
+    let testbed = &fixture.testbed;
+    assert_files_unchanged(fixture, Duration::from_secs(300), || {
+        for host in &testbed.hosts[1..] {
+            host.run(KILL_MEMBER);
+        }
     });
-    assert_files_stay(test, Duration::from_secs(60), || {
-        bed.hosts[1..].iter().for_each(|host| drop(host.run("systemctl start kubelet")));
-        (0..3).for_each(|n| bed.wait_for_api(n));
-        bed.set_plugged(0, false);
-        test.redeploy("etcd");
+
+    assert_files_unchanged(fixture, Duration::from_secs(60), || {
+        for host in &testbed.hosts[1..] {
+            host.run("systemctl start kubelet");
+        }
+        for host_index in 0..3 {
+            testbed.wait_for_api(host_index);
+        }
+        testbed.set_network_connected(0, false);
+        fixture.redeploy("etcd");
     });
-    bed.set_plugged(0, true);
-    test.until_latest("etcd");
+
+    testbed.set_network_connected(0, true);
+    fixture.wait_for_latest_revision("etcd");
 }
 
-pub(crate) fn refusals(test: &mut Scenario) {
-    let refuses = |words: &str| {
-        test.install_on(2, &[]);
-        assert_files_stay(test, WATCHED, || {
-            eventually(words, || test.logs(), |logs| logs.contains(words));
+pub(crate) fn check_unsupported_clusters(fixture: &mut OperatorFixture) {
+    let assert_refuses = |message: &str| {
+        fixture.install_on(2, &[]);
+        assert_files_unchanged(fixture, OBSERVATION_PERIOD, || {
+            eventually(message, || fixture.logs(), |logs| logs.contains(message));
         });
-        assert!(!test.bed.hosts[2].path("/etc/kubernetes/static-pod-resources").exists());
-        let objects = test.bed.type_in("kubectl get crd,namespace -o name");
+        assert!(!fixture.testbed.hosts[2].path("/etc/kubernetes/static-pod-resources").exists());
+        let objects = fixture.testbed.run_as_admin("kubectl get crd,namespace -o name");
         assert!(!objects.contains("mainstay") && !objects.contains("openshift-etcd"), "{objects}");
-        test.uninstall();
+        fixture.uninstall();
     };
-    test.bed.type_in(OPENSHIFT);
-    refuses("this is OpenShift");
-    test.bed.type_in("kubectl delete crd --ignore-not-found clusterversions.config.openshift.io");
+
+    fixture.testbed.run_as_admin(CREATE_OPENSHIFT_CRD);
+    assert_refuses("this is OpenShift");
+    fixture
+        .testbed
+        .run_as_admin("kubectl delete crd --ignore-not-found clusterversions.config.openshift.io");
 
     let use_etcd_at = |address: &str| {
-        let before = test.bed.restarts().len();
-        test.restarts_in(|| {
+        let initial_restart_count = fixture.testbed.restarts().len();
+        fixture.restarts_during(|| {
             let script = format!("s#etcd-servers=.*#etcd-servers=https://{address}:2379#");
-            test.bed.hosts[2].edit_manifest("kube-apiserver", &script);
-            eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
+            fixture.testbed.hosts[2].edit_manifest("kube-apiserver", &script);
+            eventually(
+                "the restart",
+                || fixture.testbed.restarts().len(),
+                |count| *count > initial_restart_count,
+            );
         });
     };
-    use_etcd_at(test.bed.hosts[0].address());
-    refuses("etcd is external");
+    use_etcd_at(fixture.testbed.hosts[0].address());
+    assert_refuses("etcd is external");
     use_etcd_at("127.0.0.1");
 }

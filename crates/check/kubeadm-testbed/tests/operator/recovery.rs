@@ -1,129 +1,160 @@
-//! Backups, the restore, and replacement of a lost host.
+//! Scenarios for backing up, restoring, and replacing a lost host.
 
 use std::fs;
 
-use mainstay_kubeadm_testbed::{Host, eventually};
+use mainstay_kubeadm_testbed::{KubeadmHost, eventually};
 
-use crate::kit::{BACK_UP, KINDS, Scenario, say};
+use crate::fixture::{BACKUP_COMMAND, KINDS, OperatorFixture, print_progress};
 
 /// Directory of the backup on the recovery host, as in the runbook.
-const BACKUP: &str = "/home/core/backup";
-const SCHEDULED: &str = "/var/lib/etcd-backups";
+const BACKUP_DIR: &str = "/home/core/backup";
+const SCHEDULED_BACKUP_DIR: &str = "/var/lib/etcd-backups";
 
-/// Returns the ids of the members that vote.
-fn voters(test: &Scenario) -> Vec<String> {
-    let list = test.etcdctl("member list");
-    let voters = list.lines().filter(|line| line.ends_with(" false") && line.contains(" started"));
-    voters.filter_map(|line| line.split(',').next().map(str::to_owned)).collect()
+/// Returns the IDs of the voting members that have started.
+fn voter_ids(fixture: &OperatorFixture) -> Vec<String> {
+    fixture
+        .etcdctl("member list")
+        .lines()
+        .filter(|line| line.ends_with(" false") && line.contains(" started"))
+        .filter_map(|line| line.split(',').next().map(str::to_owned))
+        .collect()
 }
 
-/// Copies a directory from one host to another.
-fn copy(test: &Scenario, from: (usize, &str), to: (usize, &str)) {
-    let [from, to] = [from, to].map(|(n, path)| test.bed.hosts[n].path(path));
-    test.bed.type_in(&format!("cp -aT '{}' '{}'", from.display(), to.display()));
+/// Takes a manual backup for [`restore`].
+pub(crate) fn back_up(fixture: &OperatorFixture) {
+    fixture.create_secret("before");
+    assert!(fixture.has_secret(0, "before"));
+    fixture.testbed.hosts[0].run(&format!("{BACKUP_COMMAND} {BACKUP_DIR}"));
 }
 
-/// Makes the backup for [`restore`] by hand.
-pub(crate) fn back_up(test: &Scenario) {
-    test.create_secret("before");
-    assert!(test.has_secret(0, "before"));
-    test.bed.hosts[0].run(&format!("{BACK_UP} {BACKUP}"));
-}
-
-/// Lets each host make backups until it removes one. [`restore`] gets a backup of another host.
-pub(crate) fn scheduled_backups(test: &mut Scenario) {
-    let list = |host: &Host| -> Vec<String> {
-        let entries = fs::read_dir(host.path(SCHEDULED)).into_iter().flatten().flatten();
+/// Runs scheduled backups until each host has pruned one. Then copies a backup from the second host
+/// to the first, for [`restore`].
+pub(crate) fn run_scheduled_backups(fixture: &mut OperatorFixture) {
+    let list_backups = |host: &KubeadmHost| -> Vec<String> {
+        let entries = fs::read_dir(host.path(SCHEDULED_BACKUP_DIR)).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| !name.starts_with('.')).collect()
     };
-    test.create_secret("before");
-    test.patch("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
-    for host in &test.bed.hosts {
-        let made = || host.log("etcd-operator").matches("verified").count();
+
+    fixture.create_secret("before");
+    fixture.patch("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
+    for host in &fixture.testbed.hosts {
+        let count_verified = || host.log("etcd-operator").matches("verified").count();
         eventually(
-            "retention",
-            || (made(), list(host).len()),
-            |(made, kept)| *made > 2 && *kept == 2,
+            "old backups to be pruned",
+            || (count_verified(), list_backups(host).len()),
+            |(verified_count, retained_count)| *verified_count > 2 && *retained_count == 2,
         );
     }
-    test.patch("etcd", r#"{"backup": {"every": "24h", "keep": 15}}"#);
-    let newest = list(&test.bed.hosts[1]).into_iter().max().expect("two backups");
-    copy(test, (1, &format!("{SCHEDULED}/{newest}")), (0, BACKUP));
+
+    fixture.patch("etcd", r#"{"backup": {"every": "24h", "keep": 15}}"#);
+    let newest_backup =
+        list_backups(&fixture.testbed.hosts[1]).into_iter().max().expect("two backups");
+    let source = fixture.testbed.hosts[1].path(&format!("{SCHEDULED_BACKUP_DIR}/{newest_backup}"));
+    let destination = fixture.testbed.hosts[0].path(BACKUP_DIR);
+    fixture.testbed.run_as_admin(&format!(
+        "cp -aT '{}' '{}'",
+        source.display(),
+        destination.display()
+    ));
 }
 
-/// Steps 4 to 13 of the runbook, with the patches of the first `kinds` components.
-pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
-    test.create_secret("after");
-    test.end_load();
-    let hosts = &test.bed.hosts;
-    // Step 4. The files have kubeadm's names.
+/// Runs steps 4 to 13 of the restore runbook, redeploying the first `component_count` components.
+pub(crate) fn restore(fixture: &mut OperatorFixture, component_count: usize) {
+    fixture.create_secret("after");
+    fixture.stop_workload();
+    let hosts = &fixture.testbed.hosts;
+
+    // Step 4: stop etcd and the API server on the other hosts, using kubeadm's file names.
     for host in &hosts[1..] {
         host.run("cd /etc/kubernetes/manifests && mv etcd.yaml kube-apiserver.yaml /tmp");
     }
-    for (host, name) in
-        hosts[1..].iter().flat_map(|host| [(host, "etcd"), (host, "kube-apiserver")])
-    {
-        eventually(name, || host.pids(name), String::is_empty);
-    }
-    // On the third host the human forgets this command.
-    hosts[1].run("mv /var/lib/etcd/ /tmp");
-    // Steps 7 to 9.
-    say(&hosts[0].run(&format!("/usr/local/bin/cluster-restore.sh {BACKUP}")));
-    // Step 8 is not needed, so the third host goes without it.
-    hosts[..2].iter().for_each(|host| drop(host.run("systemctl restart kubelet.service")));
-    let pods = || test.bed.type_in("kubectl get pods -n openshift-etcd | grep etcd");
-    let first = "etcd-node-1 ";
-    eventually("one pod", pods, |pods| pods.lines().count() == 1 && pods.starts_with(first));
-    let member = hosts[0].pids("etcd");
-    assert_eq!(voters(test).len(), 1);
-    // The backup may contain the short schedule that made it.
-    test.patch("etcd", r#"{"backup": null}"#);
-    // Steps 10 to 12.
-    for (at, (kind, name)) in KINDS.iter().enumerate().take(kinds) {
-        let has =
-            |host: &Host| host.path(&format!("/etc/kubernetes/manifests/{name}.yaml")).exists();
-        assert!(at >= 2 || !hosts[1..].iter().any(has), "{name} is back before its patch");
-        // A patch counts only for a manifest that the agent has missed before.
-        for host in hosts.iter().filter(|host| !has(host)) {
-            let note = format!("/etc/kubernetes/static-pod-resources/{name}-missing");
-            let is_past = |at: i64| at < jiff::Timestamp::now().as_second();
-            eventually(&note, || host.read(&note), |at| at.parse().is_ok_and(is_past));
+    for host in &hosts[1..] {
+        for name in ["etcd", "kube-apiserver"] {
+            eventually(name, || host.pids(name), String::is_empty);
         }
-        test.redeploy(kind);
-        test.until_latest(kind);
-        assert_eq!(hosts[0].pids("etcd"), member, "the member under the only API server runs on");
     }
-    // Step 13.
-    eventually("three pods", pods, |pods| pods.matches("Running").count() == 3);
-    assert_eq!(voters(test).len(), 3);
+    // Simulate an administrator who forgets this command on the third host.
+    hosts[1].run("mv /var/lib/etcd/ /tmp");
+
+    // Steps 7 to 9: restore the backup on the recovery host.
+    print_progress(&hosts[0].run(&format!("/usr/local/bin/cluster-restore.sh {BACKUP_DIR}")));
+    // Restarting the kubelet (step 8) is optional, so skip it on the third host.
+    for host in &hosts[..2] {
+        host.run("systemctl restart kubelet.service");
+    }
+    let list_pods =
+        || fixture.testbed.run_as_admin("kubectl get pods -n openshift-etcd | grep etcd");
+    let first_pod = "etcd-node-1 ";
+    eventually("one pod", list_pods, |pods| {
+        pods.lines().count() == 1 && pods.starts_with(first_pod)
+    });
+    let etcd_pid = hosts[0].pids("etcd");
+    assert_eq!(voter_ids(fixture).len(), 1);
+    // The restored state may still contain the one-second backup schedule.
+    fixture.patch("etcd", r#"{"backup": null}"#);
+
+    // Steps 10 to 12: force a redeployment of each component.
+    for (position, (kind, name)) in KINDS.iter().enumerate().take(component_count) {
+        let has_manifest = |host: &KubeadmHost| {
+            host.path(&format!("/etc/kubernetes/manifests/{name}.yaml")).exists()
+        };
+        assert!(
+            position >= 2 || !hosts[1..].iter().any(has_manifest),
+            "{name} is back before its patch"
+        );
+        // A patch only restores a manifest that the agent had already recorded as missing.
+        for host in hosts.iter().filter(|host| !has_manifest(host)) {
+            let marker_path = format!("/etc/kubernetes/static-pod-resources/{name}-missing");
+            let is_past = |timestamp: i64| timestamp < jiff::Timestamp::now().as_second();
+            eventually(
+                &marker_path,
+                || host.read(&marker_path),
+                |timestamp| timestamp.parse().is_ok_and(is_past),
+            );
+        }
+
+        fixture.redeploy(kind);
+        fixture.wait_for_latest_revision(kind);
+        assert_eq!(hosts[0].pids("etcd"), etcd_pid, "the only API server's member restarted");
+    }
+
+    // Step 13: verify that all members have rejoined.
+    eventually("three pods", list_pods, |pods| pods.matches("Running").count() == 3);
+    assert_eq!(voter_ids(fixture).len(), 3);
     hosts[2].run("test -f /var/lib/etcd/replaced-*/member/snap/db");
-    for (n, host) in hosts.iter().enumerate() {
-        assert!(test.has_secret(n, "before") && !test.has_secret(n, "after"));
+    for (host_index, host) in hosts.iter().enumerate() {
+        assert!(
+            fixture.has_secret(host_index, "before") && !fixture.has_secret(host_index, "after")
+        );
         // The other API servers must be able to read what this one writes.
-        let name = format!("through-{n}");
+        let name = format!("through-{host_index}");
         let server = host.address();
-        test.create_secret(&format!("{name} --server=https://{server}:6443"));
-        assert!((0..3).all(|reader| test.has_secret(reader, &name)));
+        fixture.create_secret(&format!("{name} --server=https://{server}:6443"));
+        assert!((0..3).all(|reader| fixture.has_secret(reader, &name)));
     }
-    test.new_load();
+    fixture.start_workload();
 }
 
-pub(crate) fn replace_host(test: &mut Scenario) {
-    let before = voters(test);
-    test.bed.lose(2);
-    test.bed.type_in("kubectl delete node --ignore-not-found node-3");
-    test.until_message("etcd", "EtcdMembersAvailable", "2 of 2 members");
-    assert_eq!(voters(test).len(), 2);
+pub(crate) fn replace_host(fixture: &mut OperatorFixture) {
+    let old_voters = voter_ids(fixture);
+    fixture.testbed.destroy_host(2);
+    fixture.testbed.run_as_admin("kubectl delete node --ignore-not-found node-3");
+    fixture.wait_for_message("etcd", "EtcdMembersAvailable", "2 of 2 members");
+    assert_eq!(voter_ids(fixture).len(), 2);
 
-    // The host gets the keys together with `pki`.
-    test.bed.power_on(2);
-    test.bed.join(2);
-    test.install_on(2, &[]);
+    // The new host receives the encryption keys together with the `pki` directory.
+    fixture.testbed.power_on(2);
+    fixture.testbed.join(2);
+    fixture.install_on(2, &[]);
     for (kind, _) in KINDS {
-        test.until_latest(kind);
+        fixture.wait_for_latest_revision(kind);
     }
-    let now = voters(test);
-    assert!(now.len() == 3 && now != before, "{now:?} after {before:?}");
-    assert!(test.has_secret(2, "before"));
+
+    let new_voters = voter_ids(fixture);
+    assert!(
+        new_voters.len() == 3 && new_voters != old_voters,
+        "{new_voters:?} after {old_voters:?}"
+    );
+    assert!(fixture.has_secret(2, "before"));
 }

@@ -1,0 +1,179 @@
+//! Scenarios from `docs/kubeadm.md`, on a single-host cluster.
+
+use mainstay_kubeadm_testbed::eventually;
+
+use crate::fixture::{OperatorFixture, print_progress};
+
+/// Runs `kubeadm-backup.sh`. It needs long timeouts because Mainstay's etcdctl lowers its own
+/// priority, and is therefore slow to connect on a busy machine.
+const BACKUP_COMMAND: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
+    ETCDCTL_KEEPALIVE_TIMEOUT=5m kubeadm-backup.sh";
+/// Ignores the preflight checks that fail because the hosts lack CoreDNS and a supported system.
+const UPGRADE_COMMAND: &str = "kubeadm upgrade apply v1.34.3 --yes \
+    --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration";
+
+/// Sets the etcd image in kubeadm's configuration.
+fn configure_image(fixture: &OperatorFixture, image: &str) {
+    let (repository, tag) = image.split_once("/etcd:").expect("the image is named etcd");
+    fixture.testbed.run_as_admin(&format!(
+        "KUBE_EDITOR=\"sed -i -E '/ local:/,/imageTag/{{s#(imageRepository:).*#\\1 {repository}#; \
+         s#(imageTag:).*#\\1 {tag}#}}'\" kubectl -n kube-system edit configmap kubeadm-config"
+    ));
+}
+
+/// Waits until the etcd pod runs `image` and is ready.
+fn wait_for_image(fixture: &OperatorFixture, image: &str) {
+    let read_container_status = || {
+        let pod = fixture.get("/api/v1/namespaces/kube-system/pods/etcd-node-1");
+        pod["status"]["containerStatuses"][0].clone()
+    };
+    eventually(image, read_container_status, |status| {
+        status["image"] == image && status["ready"] == true
+    });
+}
+
+/// Runs `kubeadm upgrade`, which regenerates the manifests. Retries until the cluster is ready.
+pub(crate) fn upgrade(fixture: &OperatorFixture, flags: &str) {
+    let run_upgrade = || {
+        fixture.testbed.hosts[0]
+            .shell(&format!("{UPGRADE_COMMAND} {flags}"))
+            .output()
+            .expect("realkube can be spawned")
+    };
+    eventually("kubeadm upgrade", run_upgrade, |output| output.status.success());
+}
+
+/// Starts a pod that sleeps, and waits for its process. `seconds` also identifies the process.
+fn run_pod(fixture: &OperatorFixture, seconds: u32) {
+    fixture.testbed.run_as_admin(&format!(
+        "kubectl run pod-{seconds} --image=localhost/realkube/pause:3.10.1 --command -- sleep {seconds}"
+    ));
+    let find_pids = || fixture.testbed.hosts[0].pids(&format!("sleep {seconds}"));
+    eventually("the process of a new pod", find_pids, |pids| !pids.is_empty());
+}
+
+pub(crate) fn switch_to_mainstay(fixture: &mut OperatorFixture) {
+    let image = fixture.testbed.mainstay_image();
+    configure_image(fixture, image);
+    fixture.restarts_during(|| {
+        fixture.testbed.hosts[0].edit_manifest("etcd", &format!("s#image: .*#image: {image}#"));
+        wait_for_image(fixture, image);
+    });
+
+    let output = fixture.testbed.run_as_admin(
+        "echo copied >sent && kubectl cp sent kube-system/etcd-node-1:/tmp/file && \
+         kubectl -n kube-system exec etcd-node-1 -- sh -c 'ls /tmp | grep -x file' && \
+         kubectl cp kube-system/etcd-node-1:/tmp/file fetched >/dev/null && cat fetched",
+    );
+    assert_eq!(output, "file\ncopied\n");
+}
+
+pub(crate) fn restore(fixture: &mut OperatorFixture) {
+    fixture.stop_workload();
+    fixture.testbed.run_as_admin("kubectl patch node node-1 -p '{\"spec\": {\"taints\": null}}'");
+    fixture.create_secret("before");
+    fixture.testbed.hosts[0].run(&format!("{BACKUP_COMMAND} /root/etcd.db"));
+
+    // Advance the revision seen by the kubelet beyond what the restored cluster would reach on its
+    // own during the test.
+    fixture.testbed.hosts[0].run(
+        "etcdctl --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/server.crt \
+         --key=/etc/kubernetes/pki/etcd/server.key check perf --load=s >/dev/null || true",
+    );
+    fixture.create_secret("after");
+    let [revision_before, revision_after] = ["before", "after"].map(|name| {
+        let secret = fixture.get(&format!("/api/v1/namespaces/default/secrets/{name}"));
+        let version = secret["metadata"]["resourceVersion"].as_str();
+        version
+            .and_then(|digits| digits.parse::<u64>().ok())
+            .expect("the resource version is valid")
+    });
+    assert!(revision_after > revision_before + 1_000, "{revision_before}, then {revision_after}");
+    run_pod(fixture, 100_001);
+
+    print_progress(&fixture.testbed.hosts[0].run("kubeadm-restore.sh /root/etcd.db"));
+    assert!(fixture.has_secret(0, "before") && !fixture.has_secret(0, "after"));
+    run_pod(fixture, 100_002);
+    eventually(
+        "the pod created after the backup to exit",
+        || fixture.testbed.hosts[0].pids("sleep 100001"),
+        String::is_empty,
+    );
+
+    fixture.create_secret("since");
+    fixture.start_workload();
+    upgrade(fixture, "");
+    assert_restored(fixture);
+}
+
+fn assert_restored(fixture: &OperatorFixture) {
+    assert_eq!(
+        ["before", "after", "since"].map(|name| fixture.has_secret(0, name)),
+        [true, false, true]
+    );
+}
+
+pub(crate) fn reboot(fixture: &mut OperatorFixture) {
+    fixture.testbed.power_off(0);
+    fixture.testbed.power_on(0);
+    assert_restored(fixture);
+}
+
+/// Restores to another data directory, as many tutorials suggest. The operator must report this,
+/// and `kubeadm-restore.sh` must move the data back to the standard path.
+pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
+    let condition = "DataPathDegraded";
+    let other_dir = "/var/lib/etcd-from-backup";
+    assert_eq!(fixture.condition("etcd", condition).0, "AsExpected");
+    fixture.stop_workload();
+
+    let host = &fixture.testbed.hosts[0];
+    host.run(&format!("{BACKUP_COMMAND} /root/second.db"));
+    let restore_command =
+        format!("etcdctl snapshot restore --data-dir {other_dir} /root/second.db");
+    let output = host.run(&format!("script -qec '{restore_command}' /dev/null"));
+    assert!(output.contains("`kubeadm upgrade` would silently revert to the old data"), "{output}");
+
+    host.edit_manifest("etcd", &format!("s# path: /var/lib/etcd$# path: {other_dir}#"));
+    fixture.wait_for_message("etcd", condition, &format!("node-1 has its data in {other_dir}"));
+    let list_processes = || host.run("etcd-processes.sh");
+    eventually("the data path in the process list", list_processes, |output| {
+        output.contains(&format!("\t{other_dir}\t"))
+    });
+
+    fixture.create_secret("elsewhere");
+    host.run(&format!("{BACKUP_COMMAND} /root/third.db && kubeadm-restore.sh /root/third.db"));
+    fixture.wait_for_condition("etcd", condition, ("AsExpected", ""));
+    assert!(fixture.has_secret(0, "elsewhere") && !host.path(other_dir).join("member").exists());
+    fixture.start_workload();
+}
+
+pub(crate) fn switch_to_upstream(fixture: &mut OperatorFixture) {
+    configure_image(fixture, fixture.testbed.initial_image());
+    fixture.testbed.hosts[0].run(
+        "kubectl -n kube-system get configmap kubeadm-config \
+         -o jsonpath='{.data.ClusterConfiguration}' >back.yaml && \
+         kubeadm init phase etcd local --config back.yaml",
+    );
+    wait_for_image(fixture, fixture.testbed.initial_image());
+    assert!(fixture.has_secret(0, "since"));
+}
+
+pub(crate) fn reset_host(fixture: &mut OperatorFixture) {
+    fixture.stop_workload();
+    let host = &fixture.testbed.hosts[0];
+    host.run(
+        "mkdir /etc/kubernetes/encryption && echo old >/etc/kubernetes/encryption/config.yaml",
+    );
+
+    let archive_files = host.files("/var/lib/etcd-archive");
+    host.run("kubeadm reset --force");
+    assert!(host.files("/var/lib/etcd-archive") == archive_files);
+
+    fixture.testbed.init(fixture.testbed.mainstay_image());
+    fixture.install(&[]);
+    assert_eq!(fixture.wait_for_latest_revision("etcd"), 1);
+    assert_eq!(fixture.condition("etcd", "NodeInstallerDegraded").0, "AsExpected");
+    host.run("cd /etc/kubernetes && test ! -e encryption && test -f former-cluster-*/encryption/*");
+    fixture.start_workload();
+}
