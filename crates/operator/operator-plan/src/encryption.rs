@@ -1,15 +1,20 @@
-//! Encryption of resources in etcd: which keys API servers read and write with.
+//! Encryption of Kubernetes resources in etcd: decides which keys the API servers use.
 //!
-//! A key passes four stages, each proved before the next one: every API server can read it; every
-//! API server writes with it; every stored value has its prefix; older keys leave the file.
+//! A key goes through four stages, each of which is verified before the next one starts:
+//!
+//! 1. Every API server can read with it.
+//! 2. Every API server writes with it.
+//! 3. Every stored value is encrypted with it.
+//! 4. Older keys are removed from the encryption file.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Cipher of a key, in the words of `EncryptionConfiguration`.
+/// Cipher of a key, named as in Kubernetes' `EncryptionConfiguration`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+// RENAME Cipher=ProviderCipher
 pub enum Cipher {
     /// AES-CBC with PKCS#7 padding.
     AesCbc,
@@ -19,159 +24,182 @@ pub enum Cipher {
     SecretBox,
 }
 
-/// Entry of the API servers' encryption file. The first entry of a file writes, all entries read.
+/// An entry in the API servers' encryption file. The first entry is used for writing, and all
+/// entries are used for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+// RENAME Provider=EncryptionProvider
 pub enum Provider {
-    /// Values as they are.
+    /// Stores values unencrypted.
     Identity,
-    /// Number and cipher of a key.
+    /// Encrypts values with the key that has this number and cipher.
     Key(u32, Cipher),
 }
 
-/// State of encryption, stored in the status of `KubeAPIServer`. The keys are not part of it.
+/// Encryption state, stored in the status of `KubeAPIServer`. It contains no key material.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
-    /// Entries of the encryption file. Empty until encryption is asked for.
+    /// Entries of the encryption file. Empty until encryption is first enabled.
     pub file: Vec<Provider>,
-    /// Number of the newest key that was ever made.
+    /// Number of the most recently created key.
     pub newest: u32,
-    /// Whether a read of etcd has found every value in the form of the first entry.
+    /// Whether a scan of etcd has verified that every value uses the first provider.
     pub proved: bool,
-    /// Whether a read of etcd has found no plain value since keys write.
+    /// Whether a scan of etcd has found no plaintext value since encrypted writes were enabled.
     pub encrypted: bool,
-    /// Time of the last proof, in seconds since the Unix epoch.
+    /// Time of the last successful verification, in seconds since the Unix epoch.
     pub proved_at: u64,
-    /// Reason of the last rotation that was asked for.
+    /// The reason given for the last requested rotation.
     pub reason: String,
 }
 
-/// Facts that a decision needs.
+/// The desired and observed state from which the next [`EncryptionStep`] is chosen.
 #[derive(Clone, Debug)]
+// RENAME Facts=EncryptionInputs
 pub struct Facts {
-    /// Seconds since the Unix epoch.
+    /// The current time, in seconds since the Unix epoch.
     pub now: u64,
-    /// Cipher that the human wants. `None`: values are stored as they are.
+    /// The cipher that the administrator has configured, or `None` for no encryption.
+    // RENAME wanted=desired_cipher
     pub wanted: Option<Cipher>,
-    /// Reason that the human gave for a rotation.
+    /// The administrator's rotation reason. Changing it triggers a rotation.
     pub reason: String,
-    /// Whether each API server of the cluster shows exactly the file of the keyring.
+    /// Whether every API server has loaded exactly the file that the keyring describes.
     pub is_loaded: bool,
-    /// Forms of all stored values by a read of etcd in this round. `None`: not read.
+    /// The providers used by the stored values, or `None` if etcd was not scanned in this round.
+    // RENAME stored=stored_providers
     pub stored: Option<BTreeSet<Provider>>,
 }
 
-/// Next step of the controller.
+/// The controller's next action towards the desired encryption state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EncryptionStep {
-    /// Nothing has to be done.
+    /// The desired state has been reached.
     Done,
     /// API servers have not loaded the file yet.
     Wait,
     /// Stores a new keyring, from which each agent writes its host's file.
+    // RENAME Store=StoreKeyring
     Store(Keyring),
-    /// Reads the forms of all values, and decides again.
+    /// Scans etcd to find out which providers are in use, and then decides again.
+    // RENAME Read=ScanValues
     Read,
-    /// Writes each value anew that is not in the form of the first entry.
+    /// Rewrites every value that does not use the first provider.
     Rewrite,
-    /// Stored values have keys that the keyring lacks. A new file would make them unreadable.
+    /// Stored values use keys that the keyring lacks. A new file would make them unreadable.
     Refuse,
 }
 
 impl Keyring {
-    /// Returns the next step.
-    pub fn next_step(&self, facts: &Facts, rotation: u64) -> EncryptionStep {
-        let Some(writer) = self.file.first().copied() else {
-            return self.first_step(facts);
+    /// Returns the controller's next step. `rotation_secs` is the interval between key rotations.
+    pub fn next_step(&self, inputs: &Facts, rotation_secs: u64) -> EncryptionStep {
+        let Some(write_provider) = self.file.first().copied() else {
+            return self.plan_first_key(inputs);
         };
-        if !facts.is_loaded {
+        if !inputs.is_loaded {
             return EncryptionStep::Wait;
         }
-        let newest = facts.wanted.map(|cipher| self.newest_of(cipher));
-        let next = match newest {
+
+        let newest_key = inputs.wanted.map(|cipher| self.newest_key_with_cipher(cipher));
+        let desired_provider = match newest_key {
             None => Provider::Identity,
-            Some(Some(key)) if !self.is_due(key, facts, rotation) => key,
-            // All API servers learn to read a new key before one writes with it.
-            Some(_) => return EncryptionStep::Store(self.with_new_key(facts)),
+            Some(Some(key)) if !self.is_rotation_due(key, inputs, rotation_secs) => key,
+            // Every API server must be able to read a new key before any of them writes with it.
+            Some(_) => return EncryptionStep::Store(self.with_new_key(inputs)),
         };
-        if writer != next {
-            return EncryptionStep::Store(self.written_by(next));
+        if write_provider != desired_provider {
+            return EncryptionStep::Store(self.with_write_provider(desired_provider));
         }
+
         if self.proved {
             return EncryptionStep::Done;
         }
-        match &facts.stored {
+        match &inputs.stored {
             None => EncryptionStep::Read,
-            Some(stored) if stored.iter().all(|form| *form == writer) => {
-                EncryptionStep::Store(self.with_proof(facts.now))
+            Some(providers) if providers.iter().all(|provider| *provider == write_provider) => {
+                EncryptionStep::Store(self.mark_verified(inputs.now))
             }
             Some(_) => EncryptionStep::Rewrite,
         }
     }
 
-    fn first_step(&self, facts: &Facts) -> EncryptionStep {
-        match (facts.wanted, &facts.stored) {
+    fn plan_first_key(&self, inputs: &Facts) -> EncryptionStep {
+        match (inputs.wanted, &inputs.stored) {
             (None, _) => EncryptionStep::Done,
             (_, None) => EncryptionStep::Read,
-            (_, Some(stored)) if stored.iter().all(|form| *form == Provider::Identity) => {
-                let plain = Keyring { file: vec![Provider::Identity], ..self.clone() };
-                EncryptionStep::Store(plain.with_new_key(facts))
+            (_, Some(providers))
+                if providers.iter().all(|provider| *provider == Provider::Identity) =>
+            {
+                let plaintext_keyring = Keyring { file: vec![Provider::Identity], ..self.clone() };
+                EncryptionStep::Store(plaintext_keyring.with_new_key(inputs))
             }
             _ => EncryptionStep::Refuse,
         }
     }
 
-    fn newest_of(&self, wanted: Cipher) -> Option<Provider> {
-        let keys = self.file.iter().filter(|p| matches!(p, Provider::Key(_, c) if *c == wanted));
+    fn newest_key_with_cipher(&self, desired_cipher: Cipher) -> Option<Provider> {
+        let keys = self.file.iter().filter(
+            |provider| matches!(provider, Provider::Key(_, cipher) if *cipher == desired_cipher),
+        );
         keys.max().copied()
     }
 
     /// Returns whether a new key has to replace `key`.
-    fn is_due(&self, key: Provider, facts: &Facts, rotation: u64) -> bool {
+    fn is_rotation_due(&self, key: Provider, inputs: &Facts, rotation_secs: u64) -> bool {
         self.proved
             && self.file.first() == Some(&key)
-            && (facts.now >= self.proved_at.saturating_add(rotation) || facts.reason != self.reason)
+            && (inputs.now >= self.proved_at.saturating_add(rotation_secs)
+                || inputs.reason != self.reason)
     }
 
-    fn with_new_key(&self, facts: &Facts) -> Keyring {
-        let mut next = self.clone();
-        next.newest += 1;
-        let cipher = facts.wanted.unwrap_or(Cipher::AesCbc);
-        next.file.insert(1, Provider::Key(next.newest, cipher));
-        next.reason.clone_from(&facts.reason);
-        next
+    /// Adds a key in second position, where it is used only for reading.
+    fn with_new_key(&self, inputs: &Facts) -> Keyring {
+        let mut keyring = self.clone();
+        keyring.newest += 1;
+        let cipher = inputs.wanted.unwrap_or(Cipher::AesCbc);
+        keyring.file.insert(1, Provider::Key(keyring.newest, cipher));
+        keyring.reason.clone_from(&inputs.reason);
+        keyring
     }
 
-    fn written_by(&self, writer: Provider) -> Keyring {
-        let mut next = self.clone();
-        next.file.retain(|provider| *provider != writer);
-        next.file.insert(0, writer);
-        next.proved = false;
-        next.encrypted &= writer != Provider::Identity;
-        next
+    fn with_write_provider(&self, write_provider: Provider) -> Keyring {
+        let mut keyring = self.clone();
+        keyring.file.retain(|provider| *provider != write_provider);
+        keyring.file.insert(0, write_provider);
+        keyring.proved = false;
+        keyring.encrypted &= write_provider != Provider::Identity;
+        keyring
     }
 
-    /// Every value has the form of the first entry, so older keys leave the file. The newest other
-    /// key stays for writes that are on their way.
-    fn with_proof(&self, now: u64) -> Keyring {
-        let mut next = self.clone();
-        let writer = self.file.first().copied();
-        let is_key = |p: &&Provider| matches!(p, Provider::Key(..)) && Some(**p) != writer;
-        let kept = self.file.iter().filter(is_key).max().copied();
-        next.file.retain(|p| *p == Provider::Identity || Some(*p) == writer || Some(*p) == kept);
-        next.proved = true;
-        next.encrypted = writer != Some(Provider::Identity);
-        next.proved_at = now;
-        next
+    /// Records that every value uses the first provider, and drops the older keys. The newest
+    /// read-only key is retained for writes that are still in flight.
+    fn mark_verified(&self, now: u64) -> Keyring {
+        let mut keyring = self.clone();
+        let write_provider = self.file.first().copied();
+        let is_read_only_key = |provider: &&Provider| {
+            matches!(provider, Provider::Key(..)) && Some(**provider) != write_provider
+        };
+        let retained_key = self.file.iter().filter(is_read_only_key).max().copied();
+        keyring.file.retain(|provider| {
+            *provider == Provider::Identity
+                || Some(*provider) == write_provider
+                || Some(*provider) == retained_key
+        });
+
+        keyring.proved = true;
+        keyring.encrypted = write_provider != Some(Provider::Identity);
+        keyring.proved_at = now;
+        keyring
     }
 
-    /// Returns status, reason and message of the condition `Encrypted`, in the words of OpenShift.
+    /// Returns the status, reason and message of the `Encrypted` condition, worded as in OpenShift.
+    // RENAME condition=encrypted_condition
     pub fn condition(
         &self,
-        wanted: Option<Cipher>,
+        desired_cipher: Option<Cipher>,
         resources: &str,
     ) -> (bool, &'static str, String) {
-        match wanted {
+        match desired_cipher {
             Some(_) if self.encrypted => {
                 let message = format!("All resources encrypted: {resources}");
                 (true, "EncryptionCompleted", message)

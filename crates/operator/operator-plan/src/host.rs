@@ -1,65 +1,71 @@
-//! Next step of the agent of one host.
+//! Decides the next step of a host's agent.
 
 use std::collections::BTreeMap;
 
 use crate::{Component, Holder, Installed, Periods, View, may_stop};
 
-/// Step that an agent takes on its own host.
+/// A step that an agent takes on its own host. The numbers are manifest revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Step=AgentStep
 pub enum Step {
-    /// Nothing has to be done.
+    /// There is nothing to do in this round.
     Wait,
-    /// Copies the manifest in place to the directory of its revision.
+    /// Copies the current manifest to the directory of its revision.
     Record(Component, u32),
-    /// Notes that the revision in place was healthy.
+    /// Records that the current revision has become healthy.
+    // RENAME Prove=MarkHealthy
     Prove(Component, u32),
-    /// Notes that the revision in place has failed, and puts the former one back if there is one.
+    /// Records that the current revision has failed, and restores the previous one if there is one.
     Revert(Component, u32, Option<u32>),
-    /// Takes the lock of the cluster's only restart.
+    /// Acquires the cluster-wide restart lock.
     Lock(Holder),
     /// Replaces the manifest of a running component. The agent holds the lock.
     Replace(Component, u32),
     /// Gives a running component the new revision without a restart.
     Renumber(Component, u32),
-    /// Puts a manifest in place where there is none.
+    /// Installs a manifest for a component that has none.
     Start(Component, u32),
-    /// Releases the lock.
+    /// Releases the restart lock.
     Unlock {
-        /// Whether the component has restarted. Then the next restart waits for a while.
+        /// Whether the component was restarted. If so, the next restart waits for it to settle.
         restarted: bool,
     },
 }
 
 /// Returns the next step of the agent of `host`.
 ///
-/// `view` is `None` if no API server answers. Then the agent only ends what it began itself: it
-/// notes success, or takes back a revision that was never healthy.
+/// `cluster` is `None` if no API server responds. The agent then only finishes work that it has
+/// already started: it records success, or reverts a revision that never became healthy.
 pub fn next_step(
-    view: Option<&View>,
+    cluster: Option<&View>,
     host: &str,
     installed: &BTreeMap<Component, Installed>,
     periods: &Periods,
 ) -> Step {
-    let may_finish = |installed: &Installed| match view {
-        Some(view) => view.refusal.is_none(),
-        // Directories show that the operator has been accepted on this cluster before.
+    let may_finish = |installed: &Installed| match cluster {
+        Some(cluster) => cluster.refusal.is_none(),
+        // A revision directory proves that the operator has found this cluster supported before.
         None => installed.newest > 0,
     };
-    let unfinished = installed.iter().find_map(|(component, installed)| {
-        may_finish(installed).then(|| finish(*component, installed, periods)).flatten()
-    });
-    if let Some(step) = unfinished {
-        return step;
+    for (component, state) in installed {
+        if may_finish(state)
+            && let Some(step) = plan_completion(*component, state, periods)
+        {
+            return step;
+        }
     }
-    let Some(view) = view.filter(|view| view.refusal.is_none()) else { return Step::Wait };
-    match &view.restart.holder {
-        Some(holder) if holder.host == host => held(view, holder, installed, periods),
-        _ => begin(view, host, installed, periods),
+
+    let Some(cluster) = cluster.filter(|cluster| cluster.refusal.is_none()) else {
+        return Step::Wait;
+    };
+    match &cluster.restart.holder {
+        Some(holder) if holder.host == host => plan_with_lock(cluster, holder, installed, periods),
+        _ => plan_new_revision(cluster, host, installed, periods),
     }
 }
 
-/// Ends what an earlier step, or a crash, has left.
-fn finish(component: Component, installed: &Installed, periods: &Periods) -> Option<Step> {
+/// Returns the step that completes an installation left unfinished by an earlier step or a crash.
+fn plan_completion(component: Component, installed: &Installed, periods: &Periods) -> Option<Step> {
     let revision = installed.revision?;
     if !installed.recorded {
         return Some(Step::Record(component, revision));
@@ -70,34 +76,37 @@ fn finish(component: Component, installed: &Installed, periods: &Periods) -> Opt
     if installed.healthy {
         return Some(Step::Prove(component, revision));
     }
+
     let has_failed = installed.failed == Some(revision);
-    let is_late = !has_failed && installed.age > periods.restart_timeout;
+    let has_timed_out = !has_failed && installed.age > periods.restart_timeout;
     let can_revert = has_failed && installed.former.is_some();
-    (is_late || can_revert).then_some(Step::Revert(component, revision, installed.former))
+    (has_timed_out || can_revert).then_some(Step::Revert(component, revision, installed.former))
 }
 
 /// Returns the next step of the host that holds the lock.
-fn held(
-    view: &View,
+fn plan_with_lock(
+    cluster: &View,
     holder: &Holder,
     installed: &BTreeMap<Component, Installed>,
     periods: &Periods,
 ) -> Step {
     let Some(state) = installed.get(&holder.component) else { return Step::Wait };
-    let is_in_place = state.revision == Some(holder.revision);
-    if is_in_place || state.failed == Some(holder.revision) {
-        // A lock that waits for ever would also block the revision that repairs the component.
-        let is_hopeless = state.revision.is_none() || state.age > periods.restart_timeout;
-        let has_ended = state.healthy || is_hopeless;
-        return if has_ended { Step::Unlock { restarted: true } } else { Step::Wait };
+    let is_installed = state.revision == Some(holder.revision);
+    if is_installed || state.failed == Some(holder.revision) {
+        // Holding the lock forever would also block the revision that repairs the component.
+        let cannot_recover = state.revision.is_none() || state.age > periods.restart_timeout;
+        let is_finished = state.healthy || cannot_recover;
+        return if is_finished { Step::Unlock { restarted: true } } else { Step::Wait };
     }
-    // A restored lock can be older than the disk.
-    let is_wanted = target(view, &holder.host, holder.component) == Some(holder.revision)
+
+    // After a restore, the lock can refer to a revision that is older than the one on disk.
+    let is_still_desired = target_revision(cluster, &holder.host, holder.component)
+        == Some(holder.revision)
         && state.revision.is_some()
         && state.newest < holder.revision;
-    if is_wanted
-        && (never_ran(holder.component, state)
-            || may_stop(view, &holder.host, holder.component, periods.settle).is_ok())
+    if is_still_desired
+        && (has_failed_revision_installed(holder.component, state)
+            || may_stop(cluster, &holder.host, holder.component, periods.settle).is_ok())
     {
         return Step::Replace(holder.component, holder.revision);
     }
@@ -105,31 +114,39 @@ fn held(
 }
 
 /// Returns the first step towards a new revision.
-fn begin(
-    view: &View,
+fn plan_new_revision(
+    cluster: &View,
     host: &str,
     installed: &BTreeMap<Component, Installed>,
     periods: &Periods,
 ) -> Step {
     for (component, state) in installed {
-        let Some(revision) = target(view, host, *component) else { continue };
-        let needed = component.needs().and_then(|needed| installed.get(&needed));
-        if state.newest >= revision || needed.is_some_and(|needed| !needed.healthy) {
+        let Some(revision) = target_revision(cluster, host, *component) else { continue };
+        let dependency = component.needs().and_then(|dependency| installed.get(&dependency));
+        if state.newest >= revision || dependency.is_some_and(|dependency| !dependency.healthy) {
             continue;
         }
+
         if state.revision.is_none() {
-            if view.rollouts.get(component).is_some_and(|r| !state.is_withdrawn(&r.status)) {
+            if cluster
+                .rollouts
+                .get(component)
+                .is_some_and(|rollout| !state.is_withdrawn(&rollout.status))
+            {
                 return Step::Start(*component, revision);
             }
             continue;
         }
-        // The runbook of a restore waits for this revision before it starts other API servers.
-        if state.keeps_pod && state.healthy && view.has_only_api_server(host) {
+
+        // The restore runbook waits for this revision before it starts the other API servers, so
+        // it has to be installed without stopping the only one.
+        if state.keeps_pod && state.healthy && cluster.has_only_api_server(host) {
             return Step::Renumber(*component, revision);
         }
-        if view.restart.holder.is_none()
-            && (never_ran(*component, state)
-                || may_stop(view, host, *component, periods.settle).is_ok())
+
+        if cluster.restart.holder.is_none()
+            && (has_failed_revision_installed(*component, state)
+                || may_stop(cluster, host, *component, periods.settle).is_ok())
         {
             let host = host.to_owned();
             return Step::Lock(Holder { host, component: *component, revision });
@@ -138,15 +155,24 @@ fn begin(
     Step::Wait
 }
 
-/// Returns whether a failed revision is still in place. Its replacement stops nothing, and two such
-/// hosts would wait for each other. A member of etcd may vote although it was never healthy.
-fn never_ran(component: Component, state: &Installed) -> bool {
+/// Returns whether the installed revision has failed without ever becoming healthy.
+///
+/// Replacing it interrupts nothing, so it needs no safety check. With the check, two such hosts
+/// would wait for each other. etcd is excluded, because an unhealthy member may still vote.
+fn has_failed_revision_installed(component: Component, state: &Installed) -> bool {
     component != Component::Etcd
         && !state.healthy
         && !state.proved
         && state.failed == state.revision
 }
 
-fn target(view: &View, host: &str, component: Component) -> Option<u32> {
-    view.rollouts.get(&component).filter(|rollout| rollout.managed)?.status.nodes.get(host)?.target
+fn target_revision(cluster: &View, host: &str, component: Component) -> Option<u32> {
+    cluster
+        .rollouts
+        .get(&component)
+        .filter(|rollout| rollout.managed)?
+        .status
+        .nodes
+        .get(host)?
+        .target
 }

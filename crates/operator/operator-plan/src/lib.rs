@@ -1,10 +1,15 @@
-//! Decisions of the operator for kubeadm control planes and of the [`supervisor`] of one member, as
-//! pure functions.
+//! Decision logic of the kubeadm operator and of the member [`supervisor`], as pure functions.
 //!
-//! A round of the operator looks at the cluster, and these functions answer with the next step. They
-//! have no clock, no randomness and no memory: a crash between two steps, a second controller or a
-//! restored cluster lead to the same decisions. `tests/simulation` checks the rules of
-//! `docs/operator.md` after each step of simulated clusters.
+//! In each round the operator observes the cluster, and these functions return its next step. They
+//! must not perform I/O, read a clock, use randomness or keep state. A decision therefore depends
+//! only on the observation, even after a crash, with a second controller, or in a restored cluster.
+//!
+//! Start reading at [`View`], the input of most decisions. The controller assigns revisions to
+//! hosts with [`next_status`], and each host's agent installs them with [`next_step`] when
+//! [`may_stop`] allows it. Here a *revision* is a numbered version of a static pod manifest, not
+//! an etcd revision.
+//!
+//! `tests/simulation` checks the safety rules of `docs/operator.md` in simulated clusters.
 
 mod encryption;
 mod host;

@@ -1,11 +1,12 @@
-//! Reasons why a host has to wait, in the words of the condition `RolloutWaiting`.
+//! Reasons why a host has to wait, as reported in the `RolloutWaiting` condition.
 
 use crate::Component;
 
-/// What keeps a host from stopping a component, or from joining. Strings are names of Nodes, or
-/// the id of a member that has none.
+/// The reason why a host cannot stop a component or join the cluster. Hosts and members are
+/// identified by Node name, or by member ID if the member has no Node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error message describes each variant")]
+// RENAME Obstacle=RolloutObstacle
 pub enum Obstacle {
     #[error("{0}")]
     UnsupportedCluster(String),

@@ -1,78 +1,86 @@
-//! Safety check before a process of the control plane is stopped.
+//! Safety checks that run before a control plane process is stopped.
 
 use crate::{Component, Obstacle, View};
 
-/// Returns whether `host` may stop `component` now. The error names what to wait for.
+/// Checks whether `host` may stop `component` now. `settle_secs` is the minimum time between
+/// restarts.
 ///
-/// In kubeadm's layout an API server uses only the etcd of its own host, so a host is one failure
-/// unit and the check is the same for every component. All other members must answer, which is a
-/// quorum from three members on. With one or two members the human who asked for the new revision
-/// has accepted the interruption.
+/// In kubeadm's layout an API server uses only the etcd member on its own host, so a host fails as
+/// a unit and the check is the same for every component. All other members must respond, which
+/// guarantees a quorum with three or more members. With one or two members, the administrator who
+/// requested the new revision has accepted the interruption.
 ///
 /// # Errors
-/// Something is down, unknown, cordoned or restarting, or the only API server would go away.
+/// Returns the obstacle to wait for if a host or member is down, unknown, cordoned or restarting,
+/// or if the cluster would lose its only API server.
 pub fn may_stop(
-    view: &View,
+    cluster: &View,
     host: &str,
     component: Component,
-    settle: u64,
+    settle_secs: u64,
 ) -> Result<(), Obstacle> {
-    if let Some(why) = &view.refusal {
-        return Err(Obstacle::UnsupportedCluster(why.clone()));
+    if let Some(reason) = &cluster.refusal {
+        return Err(Obstacle::UnsupportedCluster(reason.clone()));
     }
-    match &view.restart.holder {
+    match &cluster.restart.holder {
         Some(holder) if holder.host != host => {
             return Err(Obstacle::OtherRestart(holder.host.clone(), holder.component));
         }
-        None if view.now < view.restart.ended.saturating_add(settle) => {
-            return Err(Obstacle::Settling(settle));
+        None if cluster.now < cluster.restart.ended.saturating_add(settle_secs) => {
+            return Err(Obstacle::Settling(settle_secs));
         }
         _ => {}
     }
-    let own = view.hosts.get(host).ok_or_else(|| Obstacle::NoNode(host.to_owned()))?;
+
+    let local_host = cluster.hosts.get(host).ok_or_else(|| Obstacle::NoNode(host.to_owned()))?;
     // A kubelet that restarted without an API server can leave the old container running.
-    if !own.ready && !own.lacks(Component::ApiServer) {
+    if !local_host.ready && !local_host.lacks(Component::ApiServer) {
         return Err(Obstacle::KubeletNotReady(host.to_owned()));
     }
-    if own.cordoned {
+    if local_host.cordoned {
         return Err(Obstacle::Cordoned(host.to_owned()));
     }
-    for (name, other) in view.hosts.iter().filter(|(name, _)| *name != host) {
-        if other.cordoned {
+
+    for (name, other_host) in cluster.hosts.iter().filter(|(name, _)| *name != host) {
+        if other_host.cordoned {
             return Err(Obstacle::Cordoned(name.clone()));
         }
-        // A human took the manifest away, and the kubelet of such a host has no API server.
-        if other.lacks(Component::ApiServer) {
+        // The administrator removed this host's API server, so its kubelet cannot report ready.
+        if other_host.lacks(Component::ApiServer) {
             continue;
         }
-        if !other.ready {
+        if !other_host.ready {
             return Err(Obstacle::HostNotReady(name.clone()));
         }
-        if !other.api_ready {
+        if !other_host.api_ready {
             return Err(Obstacle::ApiServerNotReady(name.clone()));
         }
     }
-    may_stop_member(view, host)?;
-    if matches!(component, Component::Etcd | Component::ApiServer) && view.has_only_api_server(host)
+
+    may_stop_member(cluster, host)?;
+    if matches!(component, Component::Etcd | Component::ApiServer)
+        && cluster.has_only_api_server(host)
     {
         return Err(Obstacle::OnlyApiServer(host.to_owned()));
     }
     Ok(())
 }
 
-/// Returns whether the members of etcd on other hosts can do without the one on `host`.
+/// Checks whether the etcd members on the other hosts can continue without the one on `host`.
 ///
 /// # Errors
-/// A member is down, unknown or no voter.
-pub fn may_stop_member(view: &View, host: &str) -> Result<(), Obstacle> {
-    let members = view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
-    if view.alarm {
+/// Fails if there is no quorum, an alarm is active, `host` has two members, or another member is
+/// unstarted, unresponsive or a learner.
+pub fn may_stop_member(cluster: &View, host: &str) -> Result<(), Obstacle> {
+    let members = cluster.members.as_ref().ok_or(Obstacle::NoQuorum)?;
+    if cluster.alarm {
         return Err(Obstacle::Alarm);
     }
-    // A host runs one member, so a second one is dead and still counts for the quorum.
+    // A host runs only one member, so a second one is dead but still counts towards the quorum.
     if members.iter().filter(|member| member.host.as_deref() == Some(host)).count() > 1 {
         return Err(Obstacle::TwoMembers(host.to_owned()));
     }
+
     for member in members.iter().filter(|member| member.host.as_deref() != Some(host)) {
         let name = member.host.clone().unwrap_or_else(|| format!("{:x}", member.id));
         if !member.started {
@@ -94,39 +102,51 @@ mod tests {
     use crate::{Host, Installed, Member, Report};
 
     #[test]
-    fn a_dead_member_of_the_same_host_blocks_the_restart() {
-        let member = |id, host: &str, healthy| {
+    fn may_stop_member_rejects_host_with_second_dead_member() {
+        let make_member = |id, host: &str, healthy| {
             let host = Some(host.to_owned());
             Member { id, host, learner: false, started: true, healthy, leader: false }
         };
         let members = [
-            member(1, "a", true),
-            member(2, "b", true),
-            member(3, "c", true),
-            member(4, "a", false),
+            make_member(1, "a", true),
+            make_member(2, "b", true),
+            make_member(3, "c", true),
+            make_member(4, "a", false),
         ];
-        let view = |count| View { members: Some(members[..count].to_vec()), ..View::default() };
-        assert_eq!(may_stop_member(&view(3), "a"), Ok(()));
-        assert!(may_stop_member(&view(4), "a").is_err());
+        let cluster_with_members =
+            |count| View { members: Some(members[..count].to_vec()), ..View::default() };
+
+        assert_eq!(may_stop_member(&cluster_with_members(3), "a"), Ok(()));
+        assert!(may_stop_member(&cluster_with_members(4), "a").is_err());
     }
 
     #[test]
-    fn a_host_without_an_api_server_needs_a_report_its_member_and_no_cordon() {
-        let check = |reports: bool, healthy, cordoned| {
+    fn may_stop_ignores_missing_api_server_only_if_reported_by_healthy_uncordoned_host() {
+        let try_stop = |has_report: bool, is_healthy, is_cordoned| {
             let components = [(Component::ApiServer, Installed::default())].into();
-            let report = reports.then_some(Report { components });
-            let own = Host { ready: true, ..Host::default() };
-            let other = Host { cordoned, report, ..Host::default() };
-            let hosts = [("a".to_owned(), own), ("b".to_owned(), other)].into();
+            let report = has_report.then_some(Report { components });
+            let local_host = Host { ready: true, ..Host::default() };
+            let other_host = Host { cordoned: is_cordoned, report, ..Host::default() };
+            let hosts = [("a".to_owned(), local_host), ("b".to_owned(), other_host)].into();
             let host = Some("b".to_owned());
-            let member =
-                Member { id: 2, host, learner: false, started: true, healthy, leader: false };
-            let view = View { hosts, members: Some(vec![member]), ..View::default() };
-            may_stop(&view, "a", Component::Scheduler, 0)
+            let member = Member {
+                id: 2,
+                host,
+                learner: false,
+                started: true,
+                healthy: is_healthy,
+                leader: false,
+            };
+            let cluster = View { hosts, members: Some(vec![member]), ..View::default() };
+            may_stop(&cluster, "a", Component::Scheduler, 0)
         };
-        assert_eq!(check(true, true, false), Ok(()));
-        assert_eq!(check(false, true, false).unwrap_err().to_string(), "b is not ready");
-        assert_eq!(check(true, false, false).unwrap_err().to_string(), "member b does not respond");
-        assert_eq!(check(true, true, true).unwrap_err().to_string(), "b is cordoned");
+
+        assert_eq!(try_stop(true, true, false), Ok(()));
+        assert_eq!(try_stop(false, true, false).unwrap_err().to_string(), "b is not ready");
+        assert_eq!(
+            try_stop(true, false, false).unwrap_err().to_string(),
+            "member b does not respond"
+        );
+        assert_eq!(try_stop(true, true, true).unwrap_err().to_string(), "b is cordoned");
     }
 }

@@ -1,43 +1,47 @@
-//! Decisions of the supervisor that runs before and beside one member (`docs/design/supervisor.md`).
+//! Decisions of the supervisor that starts and monitors one member (`docs/design/supervisor.md`).
 //!
-//! A cluster has a fixed list of hosts, such as the pods of a StatefulSet. A host is named by its
-//! position in that list. The first hosts are to be members, and the others are surplus.
+//! A cluster has a fixed list of hosts, such as the pods of a StatefulSet, and a host is identified
+//! by its index in that list. The hosts with an index below the desired cluster size are the
+//! *desired* hosts, which should run members. The others are *surplus*.
 
 use std::cmp::Reverse;
 
-/// What the data directory of a host holds.
+/// The state of a host's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Volume=VolumeState
 pub enum Volume {
     /// The directory has never held a member.
     New,
-    /// The directory has held a member, which is damaged or was removed.
+    /// The directory's member is damaged or was removed from the cluster.
     Unusable,
-    /// The directory holds the member with this id, whose stored peer URL is not this host's. It may
-    /// be a copy, and would then disturb the cluster of the original.
+    /// The directory holds the member with this ID, but its stored peer URL is not this host's. It
+    /// may be a copy, and starting it would then disrupt the original's cluster.
     Foreign(u64),
-    /// The member with this id has committed entries that the leader lacks.
+    /// The member with this ID has committed entries that the leader lacks.
     Diverged(u64),
-    /// The member with this id runs.
+    /// The member with this ID is running.
     Member(u64),
 }
 
-/// What is known about a host.
+/// The state of a host, as observed by a supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Peer=PeerHostState
 pub enum Peer {
     /// The host has no volume.
     Absent,
-    /// The host does not answer, so it may hold anything.
+    /// The host does not respond, so nothing is known about its data.
     Unknown,
-    /// Its supervisor waits with [`Volume::New`].
+    /// The host's supervisor is waiting with [`Volume::New`].
     New,
-    /// Its supervisor waits with [`Volume::Unusable`].
+    /// The host's supervisor is waiting with [`Volume::Unusable`].
     Unusable,
-    /// Its supervisor waits with [`Volume::Foreign`], whose database has applied the log up to this
-    /// index. The index is 0 if the database cannot be read.
+    /// The host's supervisor is waiting with [`Volume::Foreign`]. The number is the database's
+    /// applied index, or 0 if the database cannot be read.
     Foreign(u64),
-    /// Its member runs without a quorum, and has committed the log up to this index.
+    /// The host's member is running without a quorum. The number is its commit index.
     Survivor(u64),
-    /// Its member serves clients.
+    /// The host's member is serving clients.
+    // RENAME Serves=Serving
     Serves,
 }
 
@@ -48,108 +52,118 @@ impl Peer {
     }
 }
 
-/// An entry of the member list.
+/// An entry in etcd's member list, mapped to a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Member=SupervisedMember
 pub struct Member {
-    /// Id of the member.
+    /// The etcd member ID.
     pub id: u64,
-    /// The host with its peer URL. Members on other hosts are never changed.
+    /// Index of the host that has the member's peer URL. Members without one are never changed.
     pub host: Option<usize>,
     /// Whether the member is a learner.
     pub is_learner: bool,
 }
 
-/// What a supervisor has seen in one round.
+/// Everything that a supervisor has observed in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME View=SupervisorView
 pub struct View {
-    /// This host.
+    /// Index of the host on which this supervisor runs.
+    // RENAME own=local_host
     pub own: usize,
     /// The data directory of this host.
     pub volume: Volume,
-    /// Number of hosts that are to be members, if it is known. 0 stops the cluster as it is.
+    /// The desired number of members, if known. 0 stops the cluster without membership changes.
+    // RENAME size=desired_size
     pub size: Option<usize>,
-    /// Every host, this one included.
+    /// The state of every host by index, including this one.
     pub peers: Vec<Peer>,
-    /// Whether `members` comes from a linearizable read. Otherwise it is the list of this host's
-    /// member, or empty.
+    /// Whether `members` comes from a linearizable read. Otherwise it is the local member's copy of
+    /// the list, or empty.
     pub has_quorum: bool,
     /// The member list.
     pub members: Vec<Member>,
     /// Whether this host's member is the leader.
+    // RENAME leads=is_leader
     pub leads: bool,
 }
 
 /// The next step of a supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Step=SupervisorStep
 pub enum Step {
     /// Nothing needs to be done.
+    // RENAME Rest=Idle
     Rest,
-    /// Found a cluster with this host as its only member.
+    /// Bootstrap a cluster with this host as its only member.
+    // RENAME Found=Bootstrap
     Found,
-    /// Set the data aside, remove the member `old`, and join as a learner with a new id.
+    /// Move the data aside, remove the previous member, and join as a learner with a new ID.
     Join {
-        /// The former member of this host.
+        /// ID of this host's previous member, if the cluster still lists one.
+        // RENAME old=old_member_id
         old: Option<u64>,
     },
-    /// Start the member after all, because the cluster lists it at this host's address.
+    /// Start the member despite its foreign peer URL, because the cluster lists it at this host.
     Start,
     /// Stop this host's member, which was removed.
     Stop,
     /// Promote this host's member.
     Promote(u64),
-    /// Give the leadership to this member.
+    /// Transfer leadership to the member with this ID.
     MoveLeader(u64),
     /// Remove a surplus member.
     Remove(u64),
-    /// Wait for others.
+    /// Wait for other hosts or for an administrator.
     Wait(Reason),
 }
 
-/// What a supervisor waits for. The numbers are hosts.
+/// The reason why a supervisor is waiting. All `usize` values are host indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Reason=SupervisorWaitReason
 pub enum Reason {
     /// The size of the cluster is not known.
     SizeUnknown,
-    /// This host is not to be a member.
+    /// This host is beyond the desired cluster size.
     Surplus,
-    /// There is no cluster to join, and the first host has not founded one.
+    /// There is no cluster to join, and the first host has not bootstrapped one.
     NoCluster,
-    /// No wanted host has a member that can start.
+    /// No desired host has a member that can start.
     NoUsableData,
     /// This host's directory belongs to another address, and other hosts may have a cluster.
     ForeignData,
-    /// No wanted host has a member that can start. This host has the newest data, which belongs
-    /// to another address. An administrator may found a new cluster from it.
+    /// No desired host has a member that can start. This host has the newest data, which belongs
+    /// to another address. An administrator may bootstrap a new cluster from it.
     OnlyForeignData,
-    /// Like [`Reason::OnlyForeignData`], but this other host is the one to found the cluster on.
+    /// Like [`Reason::OnlyForeignData`], but the given host has the data to restore from.
     RestoreOn(usize),
-    /// The cluster lists this host's member, which has this id, at an address of no host.
+    /// The cluster lists this host's member (with this ID) at an address that matches no host.
     ListedElsewhere(u64),
-    /// This host's member, which has this id, may hold the only copy of acknowledged writes.
+    /// This host's member (with this ID) may hold the only copy of acknowledged writes.
     Diverged(u64),
     /// These hosts have members that run without a quorum.
     Survivors(Vec<usize>),
-    /// These hosts may hold the data of a cluster, so no other one is founded.
+    /// These hosts may hold the data of an existing cluster, so bootstrapping is unsafe.
     MayHoldData(Vec<usize>),
-    /// This host's learner does not serve yet.
+    /// This host's learner is not serving yet.
     CatchingUp,
     /// The removal of a surplus member would leave no quorum.
     RemovalUnsafe,
     /// There is no quorum, and the members of these hosts may come back.
     NoQuorum(Vec<usize>),
-    /// So many voters have lost their data that only an administrator can recover the cluster,
-    /// on this host.
+    /// These hosts have lost their data, so the quorum cannot return. An administrator has to
+    /// recover the cluster on this host.
     QuorumLost(Vec<usize>),
-    /// The quorum is lost, and this other host is the one to recover it on.
+    /// The quorum is lost, and the cluster has to be recovered on the given host.
     RecoverOn(usize),
 }
 
-/// Returns the next step.
+/// Returns the supervisor's next step for the observed state.
 pub fn next_step(view: &View) -> Step {
     match (view.volume, view.has_quorum) {
-        (Volume::Member(id), true) => beside_member(view, id),
-        (Volume::Member(_), false) => Step::Wait(without_quorum(view)),
-        _ => before_member(view),
+        (Volume::Member(id), true) => plan_running_member(view, id),
+        (Volume::Member(_), false) => Step::Wait(diagnose_missing_quorum(view)),
+        _ => plan_member_startup(view),
     }
 }
 
@@ -157,10 +171,11 @@ pub fn next_step(view: &View) -> Step {
 /// that shrinks from three members to one would lose its quorum.
 pub fn must_leave(view: &View) -> bool {
     let Volume::Member(id) = view.volume else { return false };
-    view.is_surplus(view.own) && (!view.has_quorum || view.members.iter().any(|it| it.id == id))
+    view.is_surplus(view.own)
+        && (!view.has_quorum || view.members.iter().any(|member| member.id == id))
 }
 
-fn before_member(view: &View) -> Step {
+fn plan_member_startup(view: &View) -> Step {
     let Some(size) = view.size else { return Step::Wait(Reason::SizeUnknown) };
     if view.own >= size {
         return Step::Wait(Reason::Surplus);
@@ -168,18 +183,25 @@ fn before_member(view: &View) -> Step {
     if let Some(step) = protect_intact_data(view) {
         return step;
     }
+
     if view.has_quorum {
-        // Even a learner that has never started gets a new id: a lost volume leaves no trace.
-        let old = view.members.iter().find(|member| member.host == Some(view.own));
-        return Step::Join { old: old.map(|member| member.id) };
+        // Even a learner that seems never to have started gets a new ID, because it may have
+        // started and then lost its volume.
+        let old_member = view.members.iter().find(|member| member.host == Some(view.own));
+        return Step::Join { old: old_member.map(|member| member.id) };
     }
+
     let is_lost = |host: usize| host == view.own || view.peers[host].lacks_member();
     let are_all_lost = (0..size.min(view.peers.len())).all(is_lost);
     let is_survivor = |host: &usize| matches!(view.peers[*host], Peer::Survivor(_));
     let survivors: Vec<usize> = (0..view.peers.len()).filter(is_survivor).collect();
     if matches!(view.volume, Volume::Foreign(_)) {
-        let may_found = are_all_lost && survivors.is_empty();
-        return Step::Wait(if may_found { choose_copy(view, size) } else { Reason::ForeignData });
+        let may_bootstrap = are_all_lost && survivors.is_empty();
+        return Step::Wait(if may_bootstrap {
+            choose_restore_host(view, size)
+        } else {
+            Reason::ForeignData
+        });
     }
     if !survivors.is_empty() {
         return Step::Wait(Reason::Survivors(survivors));
@@ -187,46 +209,53 @@ fn before_member(view: &View) -> Step {
     if view.volume == Volume::Unusable && are_all_lost {
         return Step::Wait(Reason::NoUsableData);
     }
-    // With one founder, two hosts cannot found at the same time.
+
+    // Only host 0 may bootstrap, so that two hosts cannot do so concurrently.
     if view.own != 0 || view.volume != Volume::New {
         return Step::Wait(Reason::NoCluster);
     }
-    // The claim of a wanted host may be created at any moment, so that host has to answer.
+
+    // A desired host's volume claim may be created at any moment, so that host has to respond.
     let is_empty = |host: usize| match view.peers[host] {
         Peer::New => true,
         Peer::Absent => host >= size,
         _ => false,
     };
-    let others: Vec<usize> = (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
-    if others.is_empty() { Step::Found } else { Step::Wait(Reason::MayHoldData(others)) }
+    let hosts_with_data: Vec<usize> =
+        (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
+    if hosts_with_data.is_empty() {
+        Step::Found
+    } else {
+        Step::Wait(Reason::MayHoldData(hosts_with_data))
+    }
 }
 
-/// Chooses the wanted host with the newest foreign data. Only one host may offer to restore its
-/// copy, because two would found two clusters.
-fn choose_copy(view: &View, size: usize) -> Reason {
-    let rank = |host: &usize| match view.peers[*host] {
+/// Chooses the desired host with the newest foreign data. Only one host may offer to restore its
+/// copy, because two restores would create two clusters.
+fn choose_restore_host(view: &View, size: usize) -> Reason {
+    let rank_host = |host: &usize| match view.peers[*host] {
         Peer::Foreign(index) => Some((index, Reverse(*host))),
         _ => None,
     };
-    if rank(&view.own).is_none() {
+    if rank_host(&view.own).is_none() {
         return Reason::ForeignData;
     }
 
-    match (0..size.min(view.peers.len())).max_by_key(rank) {
-        Some(best) if best != view.own => Reason::RestoreOn(best),
+    match (0..size.min(view.peers.len())).max_by_key(rank_host) {
+        Some(best_host) if best_host != view.own => Reason::RestoreOn(best_host),
         _ => Reason::OnlyForeignData,
     }
 }
 
 /// Returns the step for an undamaged directory that must not be replaced yet.
 fn protect_intact_data(view: &View) -> Option<Step> {
-    let listed = |id| view.members.iter().find(|member| member.id == id);
+    let find_member = |id| view.members.iter().find(|member| member.id == id);
     match view.volume {
-        // An administrator gives up the member's writes by removing it.
-        Volume::Diverged(id) if !view.has_quorum || listed(id).is_some() => {
+        // Wait until an administrator accepts the loss of the member's writes by removing it.
+        Volume::Diverged(id) if !view.has_quorum || find_member(id).is_some() => {
             Some(Step::Wait(Reason::Diverged(id)))
         }
-        Volume::Foreign(id) if view.has_quorum => match listed(id)?.host {
+        Volume::Foreign(id) if view.has_quorum => match find_member(id)?.host {
             None => Some(Step::Wait(Reason::ListedElsewhere(id))),
             Some(host) => (host == view.own).then_some(Step::Start),
         },
@@ -234,57 +263,71 @@ fn protect_intact_data(view: &View) -> Option<Step> {
     }
 }
 
-fn beside_member(view: &View, id: u64) -> Step {
+fn plan_running_member(view: &View, id: u64) -> Step {
     match view.members.iter().find(|member| member.id == id) {
         None => Step::Stop,
-        Some(own) if own.is_learner && view.is_surplus(view.own) => Step::Wait(Reason::Surplus),
-        Some(own) if own.is_learner && view.serves(own) => Step::Promote(id),
-        Some(own) if own.is_learner => Step::Wait(Reason::CatchingUp),
-        // Only one supervisor removes: two removals that are each safe may not be safe together.
-        Some(_) if view.leads => shrink(view, id),
+        Some(local_member) if local_member.is_learner && view.is_surplus(view.own) => {
+            Step::Wait(Reason::Surplus)
+        }
+        Some(local_member) if local_member.is_learner && view.is_serving(local_member) => {
+            Step::Promote(id)
+        }
+        Some(local_member) if local_member.is_learner => Step::Wait(Reason::CatchingUp),
+        // Only the leader's supervisor removes members, because two removals that are each safe
+        // may be unsafe together.
+        Some(_) if view.leads => plan_shrink(view, id),
         Some(_) => Step::Rest,
     }
 }
 
-fn shrink(view: &View, leader: u64) -> Step {
+fn plan_shrink(view: &View, leader_id: u64) -> Step {
     let is_surplus = |member: &&Member| member.host.is_some_and(|host| view.is_surplus(host));
     if view.is_surplus(view.own) {
-        // The last voter might never learn that a leader has removed itself.
-        let next = view.voters().find(|member| !is_surplus(member) && view.serves(member));
-        return next.map_or(Step::Wait(Reason::RemovalUnsafe), |next| Step::MoveLeader(next.id));
+        // Transfer leadership first: the last voter might never learn that a leader removed itself.
+        let successor = view.voters().find(|member| !is_surplus(member) && view.is_serving(member));
+        return successor
+            .map_or(Step::Wait(Reason::RemovalUnsafe), |successor| Step::MoveLeader(successor.id));
     }
-    let leaves_quorum = |gone: &&Member| {
-        let others = || view.voters().filter(|member| member.id != gone.id);
-        let serving = others().filter(|member| member.id == leader || view.serves(member));
-        gone.is_learner || serving.count() > others().count() / 2
+
+    let keeps_quorum = |candidate: &&Member| {
+        let remaining_voters = || view.voters().filter(|member| member.id != candidate.id);
+        let serving_voters =
+            remaining_voters().filter(|member| member.id == leader_id || view.is_serving(member));
+        candidate.is_learner || serving_voters.count() > remaining_voters().count() / 2
     };
-    let surplus = || view.members.iter().filter(is_surplus);
-    match surplus().filter(leaves_quorum).max_by_key(|member| member.host) {
+    let surplus_members = || view.members.iter().filter(is_surplus);
+    match surplus_members().filter(keeps_quorum).max_by_key(|member| member.host) {
         Some(member) => Step::Remove(member.id),
-        None if surplus().next().is_some() => Step::Wait(Reason::RemovalUnsafe),
+        None if surplus_members().next().is_some() => Step::Wait(Reason::RemovalUnsafe),
         None => Step::Rest,
     }
 }
 
-fn without_quorum(view: &View) -> Reason {
+fn diagnose_missing_quorum(view: &View) -> Reason {
     let hosts = view.voters().filter_map(|member| member.host);
-    let (lost, others): (Vec<usize>, Vec<usize>) =
+    let (lost_hosts, remaining_hosts): (Vec<usize>, Vec<usize>) =
         hosts.partition(|host| view.peers[*host].lacks_member());
-    let rank = |host: &usize| match view.peers[*host] {
+    let rank_host = |host: &usize| match view.peers[*host] {
         Peer::Survivor(index) => Some((index, Reverse(*host))),
         _ => None,
     };
-    let silent: Vec<usize> = others.iter().copied().filter(|host| rank(host).is_none()).collect();
-    let voters = view.voters().count();
-    // Two recoveries would make two clusters, so all survivors must agree on one of them.
-    match others.iter().copied().max_by_key(rank) {
-        Some(best) if silent.is_empty() && voters - lost.len() <= voters / 2 => {
-            match best == view.own {
-                true => Reason::QuorumLost(lost),
-                false => Reason::RecoverOn(best),
+    let unresponsive_hosts: Vec<usize> =
+        remaining_hosts.iter().copied().filter(|host| rank_host(host).is_none()).collect();
+    let voter_count = view.voters().count();
+
+    // Two recoveries would create two clusters, so all survivors must choose the same host.
+    match remaining_hosts.iter().copied().max_by_key(rank_host) {
+        Some(best_host)
+            if unresponsive_hosts.is_empty()
+                && voter_count - lost_hosts.len() <= voter_count / 2 =>
+        {
+            if best_host == view.own {
+                Reason::QuorumLost(lost_hosts)
+            } else {
+                Reason::RecoverOn(best_host)
             }
         }
-        _ => Reason::NoQuorum(silent),
+        _ => Reason::NoQuorum(unresponsive_hosts),
     }
 }
 
@@ -297,7 +340,7 @@ impl View {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    fn serves(&self, member: &Member) -> bool {
+    fn is_serving(&self, member: &Member) -> bool {
         member.host.is_some_and(|host| self.peers[host] == Peer::Serves)
     }
 }

@@ -1,4 +1,4 @@
-//! Agents and controllers: they look, decide, and act later.
+//! Simulated agents and controllers. They observe and decide in one step, and act in a later one.
 
 use std::collections::BTreeSet;
 
@@ -8,416 +8,531 @@ use mainstay_operator_plan::{
     Step, abandoned_restart, joining, member_steps, next_status, next_step,
 };
 
-use crate::world::{Bug, Directory, PERIODS, Process, Voter, World};
+use crate::world::{
+    ClusterSimulation, PlantedBug, RevisionDirectory, SimulatedMember, SimulatedProcess, TIMINGS,
+    Versioned,
+};
 
-/// Decision that waits to be carried out.
+/// A decision that has been made but not yet executed.
 #[derive(Debug)]
-pub(crate) enum Plan {
-    Agent { step: Step, seen: Seen },
-    File(Vec<Provider>),
-    Controller(Orders),
+pub(crate) enum PendingAction {
+    Agent { step: Step, observation: Observation },
+    WriteEncryptionFile(Vec<Provider>),
+    Controller(ControllerActions),
 }
 
-/// State of the world at the time of a look.
+/// The state of the simulation at the time when an agent made its decision.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct Observation {
     time: u64,
-    faults: u64,
+    fault_count: u64,
+    /// Whether a response about another host was missing.
     is_partial: bool,
-    restart: u64,
+    lock_version: u64,
     requested_at: [u64; 4],
 }
 
+/// The changes that a controller has decided on. Each object carries the version on which it is
+/// based, and is only written if that version is still current.
 #[derive(Debug)]
-pub(crate) struct Orders {
-    statuses: Vec<(Component, u64, Status)>,
-    unlock: Option<u64>,
-    keyring: Option<(u64, Keyring)>,
-    rewrite: bool,
+pub(crate) struct ControllerActions {
+    statuses: Vec<(Component, Versioned<Status>)>,
+    unlock_version: Option<u64>,
+    keyring: Option<Versioned<Keyring>>,
+    should_rewrite: bool,
     member: Option<MemberStep>,
-    faults: u64,
+    fault_count: u64,
 }
 
-impl World {
-    /// Lets an actor look and decide.
-    pub(crate) fn think(&mut self, actor: &str) {
-        let plan = match self.machines.get(actor) {
-            Some(machine) if !machine.up => None,
-            Some(_) => self.think_as_agent(actor),
-            None => self.think_as_controller(actor),
+impl ClusterSimulation {
+    /// Lets an actor observe the cluster and choose its next action.
+    pub(crate) fn choose_action(&mut self, actor: &str) {
+        let action = match self.machines.get(actor) {
+            Some(machine) if !machine.is_up => None,
+            Some(_) => self.decide_as_agent(actor),
+            None => self.decide_as_controller(actor),
         };
-        match plan {
-            Some(plan) => self.plans.insert(actor.to_owned(), plan),
-            None => self.plans.remove(actor),
+        match action {
+            Some(action) => self.pending_actions.insert(actor.to_owned(), action),
+            None => self.pending_actions.remove(actor),
         };
     }
 
-    fn think_as_agent(&mut self, host: &str) -> Option<Plan> {
+    fn decide_as_agent(&mut self, host: &str) -> Option<PendingAction> {
         for disk in self.machines.get_mut(host)?.disks.values_mut() {
             disk.missing_at = disk.manifest.is_none().then(|| disk.missing_at.unwrap_or(self.now));
         }
+
         let installed = self.installed(host);
         if self.has_api() && !self.random.one_in(5) {
             let report = mainstay_operator_plan::Report { components: installed.clone() };
             self.store.reports.insert(host.to_owned(), (self.now, report));
         }
-        let seen = self.view(host);
-        let file = self.store.keyring.1.file.clone();
-        let is_partial = seen.as_ref().is_some_and(|(_, is_partial)| *is_partial);
-        let view = seen.map(|(view, _)| view);
+
+        let observed_state = self.observe_cluster(host);
+        let file = self.store.keyring.value.file.clone();
+        let is_partial = observed_state.as_ref().is_some_and(|(_, is_partial)| *is_partial);
+        let view = observed_state.map(|(view, _)| view);
         let may_write = view.as_ref().is_some_and(|view| view.refusal.is_none());
         if may_write && !file.is_empty() && self.machines[host].file != file {
-            return Some(Plan::File(file));
+            return Some(PendingAction::WriteEncryptionFile(file));
         }
-        let step = next_step(view.as_ref(), host, &installed, &PERIODS);
+
+        let step = next_step(view.as_ref(), host, &installed, &TIMINGS);
         let time = self.now;
-        let faults = self.faults;
-        let restart = self.store.restart.0;
-        let requested_at =
-            Component::ALL.map(|c| self.store.statuses.get(&c).map_or(0, |(_, s)| s.requested_at));
-        Some(Plan::Agent { step, seen: Seen { time, faults, is_partial, restart, requested_at } })
+        let fault_count = self.fault_count;
+        let lock_version = self.store.restart.version;
+        let requested_at = Component::ALL.map(|component| {
+            self.store.statuses.get(&component).map_or(0, |status| status.value.requested_at)
+        });
+        Some(PendingAction::Agent {
+            step,
+            observation: Observation { time, fault_count, is_partial, lock_version, requested_at },
+        })
     }
 
-    fn think_as_controller(&mut self, actor: &str) -> Option<Plan> {
-        let (view, _) = self.view(actor)?;
-        let versioned = |component| {
-            let (version, old) = self.store.statuses.get(&component).cloned().unwrap_or_default();
-            let next = next_status(&view, component)?;
-            (next != old).then_some((component, version, next))
+    fn decide_as_controller(&mut self, actor: &str) -> Option<PendingAction> {
+        let (view, _) = self.observe_cluster(actor)?;
+        let plan_status_update = |component| {
+            let old_status = self.store.statuses.get(&component).cloned().unwrap_or_default();
+            let new_status = next_status(&view, component)?;
+            (new_status != old_status.value)
+                .then_some((component, Versioned::new(old_status.version, new_status)))
         };
-        let statuses = Component::ALL.into_iter().filter_map(versioned).collect();
-        let mut orders = Orders {
+        let statuses = Component::ALL.into_iter().filter_map(plan_status_update).collect();
+
+        let mut actions = ControllerActions {
             statuses,
-            unlock: abandoned_restart(&view).then_some(self.store.restart.0),
+            unlock_version: abandoned_restart(&view).then_some(self.store.restart.version),
             keyring: None,
-            rewrite: false,
-            member: member_steps(&view, &PERIODS),
-            faults: self.faults,
+            should_rewrite: false,
+            member: member_steps(&view, &TIMINGS),
+            fault_count: self.fault_count,
         };
+
         if view.refusal.is_none() {
-            match self.encrypt() {
-                EncryptionStep::Store(next) => orders.keyring = Some((self.store.keyring.0, next)),
-                EncryptionStep::Rewrite => orders.rewrite = true,
+            match self.next_encryption_step() {
+                EncryptionStep::Store(keyring) => {
+                    actions.keyring = Some(Versioned::new(self.store.keyring.version, keyring));
+                }
+                EncryptionStep::Rewrite => actions.should_rewrite = true,
                 _ => {}
             }
         }
-        Some(Plan::Controller(orders))
+        Some(PendingAction::Controller(actions))
     }
 
-    fn encrypt(&mut self) -> EncryptionStep {
-        let keyring = self.store.keyring.1.clone();
+    fn next_encryption_step(&mut self) -> EncryptionStep {
+        let keyring = self.store.keyring.value.clone();
         let nodes = self.store.nodes.clone();
-        let loads = |host: &String| {
+        let has_loaded_file = |host: &String| {
             self.is_ready(host, Component::ApiServer)
-                && self.machines[host].processes[&Component::ApiServer].loaded == keyring.file
+                && self.machines[host].processes[&Component::ApiServer].loaded_providers
+                    == keyring.file
         };
-        // The controller finds such a server behind the Service `kubernetes`.
-        let is_stranger =
+        // The controller discovers API servers without a Node through the `kubernetes` Service.
+        let is_server_without_node =
             |host: &String| !nodes.contains(host) && self.is_ready(host, Component::ApiServer);
-        let mut facts = Facts {
+
+        let mut inputs = Facts {
             now: self.now,
             wanted: self.store.cipher,
             reason: self.store.reason.to_string(),
-            is_loaded: nodes.iter().all(loads) && !self.machines.keys().any(is_stranger)
-                || self.bug == Some(Bug::FilesSeemLoaded),
+            is_loaded: nodes.iter().all(has_loaded_file)
+                && !self.machines.keys().any(is_server_without_node)
+                || self.bug == Some(PlantedBug::FilesSeemLoaded),
             stored: None,
         };
-        let step = keyring.next_step(&facts, PERIODS.rotation);
+        let step = keyring.next_step(&inputs, TIMINGS.rotation);
         if step != EncryptionStep::Read {
             return step;
         }
-        let mut stored: BTreeSet<Provider> = self.store.values.iter().copied().collect();
-        let are_encrypted = !stored.contains(&Provider::Identity);
-        if self.bug == Some(Bug::ValuesSeemWritten)
-            || (self.bug == Some(Bug::KeysSeemUnused) && are_encrypted)
+
+        let mut stored_providers: BTreeSet<Provider> = self.store.values.iter().copied().collect();
+        let are_encrypted = !stored_providers.contains(&Provider::Identity);
+        if self.bug == Some(PlantedBug::ValuesSeemWritten)
+            || (self.bug == Some(PlantedBug::KeysSeemUnused) && are_encrypted)
         {
-            stored = keyring.file.first().copied().into_iter().collect();
+            stored_providers = keyring.file.first().copied().into_iter().collect();
         }
-        facts.stored = Some(stored);
-        keyring.next_step(&facts, PERIODS.rotation)
+        inputs.stored = Some(stored_providers);
+        keyring.next_step(&inputs, TIMINGS.rotation)
     }
 
-    /// Carries out what an actor has decided, or a part of it before a crash.
-    pub(crate) fn act(&mut self, actor: &str) -> anyhow::Result<()> {
-        let Some(plan) = self.plans.remove(actor) else { return Ok(()) };
-        let crashes = !self.is_calm && self.random.one_in(15);
-        self.trace(|| format!("{actor} {plan:?} crashes {crashes}"));
-        match plan {
-            Plan::File(file) => {
+    /// Executes an actor's pending action. A simulated crash may interrupt it partway.
+    pub(crate) fn execute_action(&mut self, actor: &str) -> anyhow::Result<()> {
+        let Some(action) = self.pending_actions.remove(actor) else { return Ok(()) };
+        let should_crash = !self.is_fault_free && self.random.one_in(15);
+        self.trace(|| format!("{actor} {action:?} crashes {should_crash}"));
+
+        match action {
+            PendingAction::WriteEncryptionFile(file) => {
                 if let Some(machine) = self.machines.get_mut(actor) {
                     machine.file = file;
                 }
                 Ok(())
             }
-            Plan::Agent { step, seen } => self.act_as_agent(actor, step, seen, crashes),
-            Plan::Controller(orders) => self.act_as_controller(orders, crashes),
+            PendingAction::Agent { step, observation } => {
+                self.act_as_agent(actor, step, observation, should_crash)
+            }
+            PendingAction::Controller(actions) => self.act_as_controller(actions, should_crash),
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one match arm per agent step")]
     fn act_as_agent(
         &mut self,
         host: &str,
         step: Step,
-        seen: Seen,
-        crashes: bool,
+        observation: Observation,
+        should_crash: bool,
     ) -> anyhow::Result<()> {
-        if !self.machines.get(host).is_some_and(|machine| machine.up) {
+        if !self.machines.get(host).is_some_and(|machine| machine.is_up) {
             return Ok(());
         }
-        if self.refused && step != Step::Wait {
+        if self.is_unsupported && step != Step::Wait {
             bail!("rule 11: {step:?}");
         }
         let changes_objects = matches!(step, Step::Lock(_) | Step::Unlock { .. });
-        if changes_objects && (!self.has_api() || self.store.restart.0 != seen.restart) {
+        if changes_objects
+            && (!self.has_api() || self.store.restart.version != observation.lock_version)
+        {
             return Ok(());
         }
+
         match step {
             Step::Wait => {}
             Step::Record(component, revision) => {
-                let disk = self.disk(host, component);
-                let proved = disk.directories.is_empty();
+                let disk = self.disk_mut(host, component);
+                let is_first_revision = disk.directories.is_empty();
                 disk.directories.insert(
                     revision,
-                    Directory { proved, failed: false, requested_at: disk.prepared },
+                    RevisionDirectory {
+                        proved: is_first_revision,
+                        failed: false,
+                        requested_at: disk.staged_request_time,
+                    },
                 );
             }
             Step::Prove(component, revision) => {
-                let directory = self.disk(host, component).directories.entry(revision).or_default();
-                (directory.proved, directory.failed) = (true, false);
+                let directory =
+                    self.disk_mut(host, component).directories.entry(revision).or_default();
+                directory.proved = true;
+                directory.failed = false;
             }
-            Step::Revert(component, revision, former) => {
-                self.disk(host, component).directories.entry(revision).or_default().failed = true;
-                let is_in_place = self.disk(host, component).manifest == Some(revision);
-                if let Some(former) = former.filter(|_| !crashes && is_in_place) {
-                    // A revision that never ran is not stopped.
+            Step::Revert(component, revision, previous_revision) => {
+                self.disk_mut(host, component).directories.entry(revision).or_default().failed =
+                    true;
+                let is_in_place = self.disk_mut(host, component).manifest == Some(revision);
+                if let Some(previous_revision) =
+                    previous_revision.filter(|_| !should_crash && is_in_place)
+                {
+                    // Reverting a revision that never ran does not count as an additional restart.
                     let process = self.machines[host].processes.get(&component);
-                    let restarted = process.is_some_and(|process| process.restarted);
-                    self.place(host, component, former, restarted);
+                    let is_restart = process.is_some_and(|process| process.restarted);
+                    self.install_manifest(host, component, previous_revision, is_restart);
                 }
             }
             Step::Lock(holder) => {
-                let ended = self.store.restart.1.ended;
-                let restart = Restart { holder: Some(holder), ended };
-                self.store.restart = (seen.restart + 1, restart);
+                let finished_at = self.store.restart.value.ended;
+                let lock = Restart { holder: Some(holder), ended: finished_at };
+                self.store.restart = Versioned::new(observation.lock_version + 1, lock);
             }
-            Step::Unlock { restarted } => {
-                let ended = if restarted { self.now } else { self.store.restart.1.ended };
-                let restart = Restart { holder: None, ended };
-                self.store.restart = (seen.restart + 1, restart);
+            Step::Unlock { restarted: is_restart } => {
+                let finished_at =
+                    if is_restart { self.now } else { self.store.restart.value.ended };
+                let lock = Restart { holder: None, ended: finished_at };
+                self.store.restart = Versioned::new(observation.lock_version + 1, lock);
             }
             Step::Replace(component, revision) => {
-                // The program discards a response that is older than this.
-                if self.now > seen.time + 4 || self.disk(host, component).manifest.is_none() {
+                // Like the production agent, discard observations older than four seconds.
+                if self.now > observation.time + 4
+                    || self.disk_mut(host, component).manifest.is_none()
+                {
                     return Ok(());
                 }
-                self.check_stop(host, component, seen)?;
-                self.place(host, component, revision, true);
-                self.record(host, component, seen, crashes);
+                self.check_stop_is_safe(host, component, observation)?;
+                self.install_manifest(host, component, revision, true);
+                self.record_revision(host, component, observation, should_crash);
             }
-            Step::Renumber(component, revision) => self.renumber(host, component, revision, seen),
+            Step::Renumber(component, revision) => {
+                self.renumber_revision(host, component, revision, observation)
+            }
             Step::Start(component, revision) => {
-                if self.start(host, component, revision, crashes)? {
-                    self.record(host, component, seen, crashes);
+                if self.start_component(host, component, revision, should_crash)? {
+                    self.record_revision(host, component, observation, should_crash);
                 }
             }
         }
         Ok(())
     }
 
-    /// Gives the manifest in place and its process another revision.
-    fn renumber(&mut self, host: &str, component: Component, revision: u32, seen: Seen) {
+    /// Assigns a new revision number to the current manifest and its running process.
+    fn renumber_revision(
+        &mut self,
+        host: &str,
+        component: Component,
+        revision: u32,
+        observation: Observation,
+    ) {
         let machine = self.machines.get_mut(host).unwrap();
         let Some(process) = machine.processes.get_mut(&component) else { return };
         process.revision = revision;
-        let disk = self.disk(host, component);
-        let requested_at = seen.requested_at[component as usize];
+
+        let disk = self.disk_mut(host, component);
+        let requested_at = observation.requested_at[component as usize];
         disk.manifest = Some(revision);
-        disk.directories.insert(revision, Directory { proved: true, failed: false, requested_at });
+        disk.directories
+            .insert(revision, RevisionDirectory { proved: true, failed: false, requested_at });
     }
 
-    /// Gives the directory of a new manifest its name, unless the agent crashes before.
-    fn record(&mut self, host: &str, component: Component, seen: Seen, crashes: bool) {
-        let disk = self.disk(host, component);
-        disk.prepared = seen.requested_at[component as usize];
-        if let Some(revision) = disk.manifest.filter(|_| !crashes) {
+    /// Publishes the revision directory of a new manifest, unless the agent crashes first.
+    fn record_revision(
+        &mut self,
+        host: &str,
+        component: Component,
+        observation: Observation,
+        should_crash: bool,
+    ) {
+        let disk = self.disk_mut(host, component);
+        disk.staged_request_time = observation.requested_at[component as usize];
+        if let Some(revision) = disk.manifest.filter(|_| !should_crash) {
             disk.directories.insert(
                 revision,
-                Directory { requested_at: disk.prepared, ..Directory::default() },
+                RevisionDirectory {
+                    requested_at: disk.staged_request_time,
+                    ..RevisionDirectory::default()
+                },
             );
         }
     }
 
-    pub(crate) fn disk(&mut self, host: &str, component: Component) -> &mut crate::world::Disk {
+    pub(crate) fn disk_mut(
+        &mut self,
+        host: &str,
+        component: Component,
+    ) -> &mut crate::world::ComponentFiles {
         self.machines.get_mut(host).unwrap().disks.entry(component).or_default()
     }
 
-    /// Puts a manifest in place; the kubelet replaces the process.
-    fn place(&mut self, host: &str, component: Component, revision: u32, restarted: bool) {
+    /// Installs a manifest and replaces the process, as the kubelet would.
+    fn install_manifest(
+        &mut self,
+        host: &str,
+        component: Component,
+        revision: u32,
+        is_restart: bool,
+    ) {
         let now = self.now;
-        let starts = 3 + self.random.below(15) as u64;
-        let is_broken = self.broken.contains(&(component, revision));
-        let disk = self.disk(host, component);
-        (disk.manifest, disk.placed, disk.taken) = (Some(revision), now, None);
+        let startup_secs = 3 + self.random.below(15) as u64;
+        let is_broken = self.broken_revisions.contains(&(component, revision));
+
+        let disk = self.disk_mut(host, component);
+        disk.manifest = Some(revision);
+        disk.installed_at = now;
+        disk.removed_at = None;
         disk.missing_at = None;
+
         let machine = self.machines.get_mut(host).unwrap();
-        let ready = if is_broken { u64::MAX } else { now + starts };
-        let loaded = machine.file.clone();
-        machine.processes.insert(component, Process { revision, ready, loaded, restarted });
+        let ready_at = if is_broken { u64::MAX } else { now + startup_secs };
+        let loaded_providers = machine.file.clone();
+        machine.processes.insert(
+            component,
+            SimulatedProcess { revision, ready: ready_at, loaded_providers, restarted: is_restart },
+        );
     }
 
-    fn check_stop(&mut self, host: &str, component: Component, seen: Seen) -> anyhow::Result<()> {
-        let voters = self.members.iter().filter(|member| !member.learner).count();
-        let is_blameless = self.faults != seen.faults;
-        let disk = self.disk(host, component);
+    fn check_stop_is_safe(
+        &mut self,
+        host: &str,
+        component: Component,
+        observation: Observation,
+    ) -> anyhow::Result<()> {
+        let voter_count = self.members.iter().filter(|member| !member.learner).count();
+        // The agent cannot be blamed for a fault that happened after its observation.
+        let has_new_fault = self.fault_count != observation.fault_count;
+        let disk = self.disk_mut(host, component);
         let directory = disk.manifest.and_then(|revision| disk.directories.get(&revision));
         // A revision that has never been healthy serves no client.
         if component != Component::Etcd && directory.is_some_and(|directory| directory.failed) {
             return Ok(());
         }
-        let belongs = |name: &String| {
-            self.store.nodes.contains(name) || self.members.iter().any(|m| m.host == *name)
+
+        let is_in_cluster = |name: &String| {
+            self.store.nodes.contains(name)
+                || self.members.iter().any(|member| member.host == *name)
         };
-        if seen.is_partial {
+        if observation.is_partial {
             bail!("rule 7: {host} stops {component:?} without all answers");
         }
-        for (other, machine) in
-            self.machines.iter().filter(|(name, _)| *name != host && belongs(name))
+
+        for (other_host, machine) in
+            self.machines.iter().filter(|(name, _)| *name != host && is_in_cluster(name))
         {
-            let is_away = |process: &Process| process.restarted && process.ready > self.now;
-            let away = machine.processes.iter().find(|(_, process)| is_away(process));
-            if let Some((theirs, _)) = away.filter(|_| !is_blameless && machine.up) {
-                bail!("rule 2: {host} stops {component:?} beside {theirs:?} of {other}");
+            let is_restarting =
+                |process: &SimulatedProcess| process.restarted && process.ready > self.now;
+            let restarting_process =
+                machine.processes.iter().find(|(_, process)| is_restarting(process));
+            if let Some((other_component, _)) =
+                restarting_process.filter(|_| !has_new_fault && machine.is_up)
+            {
+                bail!(
+                    "rule 2: {host} stops {component:?} beside {other_component:?} of {other_host}"
+                );
             }
         }
+
         if component == Component::Etcd
-            && voters > 2
-            && !is_blameless
+            && voter_count > 2
+            && !has_new_fault
             && !self.has_quorum(Some(host))
         {
             bail!("rule 1: {host} stops its member without a quorum of the others");
         }
-        let serves = |name: &String| self.is_ready(name, Component::ApiServer);
-        let is_last = self.store.nodes.iter().all(|name| serves(name) == (name == host));
-        if component <= Component::ApiServer && is_last && !is_blameless {
+
+        let serves_api = |name: &String| self.is_ready(name, Component::ApiServer);
+        let is_only_api_server =
+            self.store.nodes.iter().all(|name| serves_api(name) == (name == host));
+        if component <= Component::ApiServer && is_only_api_server && !has_new_fault {
             bail!("rule 12: {host} stops {component:?} under the only API server");
         }
         Ok(())
     }
 
-    fn start(
+    fn start_component(
         &mut self,
         host: &str,
         component: Component,
         revision: u32,
-        crashes: bool,
+        should_crash: bool,
     ) -> anyhow::Result<bool> {
-        let requested = self.requests.get(&component).copied().unwrap_or(0);
-        let disk = self.disk(host, component);
+        let requested_at = self.request_times.get(&component).copied().unwrap_or(0);
+        let disk = self.disk_mut(host, component);
         if disk.manifest.is_some() {
             return Ok(false);
         }
-        if disk.taken.is_some_and(|taken| requested < taken) {
+        if disk.removed_at.is_some_and(|removed_at| requested_at < removed_at) {
             bail!("rule 8: {host} puts {component:?} {revision} back");
         }
-        if component == Component::Etcd && !self.join(host, crashes)? {
+
+        if component == Component::Etcd && !self.join_cluster(host, should_crash)? {
             return Ok(false);
         }
-        if component == Component::ApiServer && self.store.keyring.1.file.is_empty() {
-            // The agent takes the flags of the encryption file out of the manifest.
+        if component == Component::ApiServer && self.store.keyring.value.file.is_empty() {
+            // The agent removes the encryption flags from the manifest.
             self.machines.get_mut(host).unwrap().file.clear();
         }
-        self.place(host, component, revision, false);
+        self.install_manifest(host, component, revision, false);
         Ok(true)
     }
 
     /// Prepares the member of a host. Returns whether etcd can start.
-    fn join(&mut self, host: &str, crashes: bool) -> anyhow::Result<bool> {
-        let Some((mut view, _)) = self.view(host) else { return Ok(false) };
-        if self.bug == Some(Bug::DataSeemsForeign) {
-            let others = view.members.iter().flatten().filter(|m| m.host.as_deref() != Some(host));
-            view.members = Some(others.cloned().collect());
+    fn join_cluster(&mut self, host: &str, should_crash: bool) -> anyhow::Result<bool> {
+        let Some((mut view, _)) = self.observe_cluster(host) else { return Ok(false) };
+        if self.bug == Some(PlantedBug::DataSeemsForeign) {
+            let other_members =
+                view.members.iter().flatten().filter(|member| member.host.as_deref() != Some(host));
+            view.members = Some(other_members.cloned().collect());
         }
-        let data = self.machines[host].data;
-        let (add, set_aside) = match joining(&view, host, data.is_some()) {
+
+        let data_cluster_id = self.machines[host].data_cluster_id;
+        let (needs_member_add, has_old_data) = match joining(&view, host, data_cluster_id.is_some())
+        {
             Err(_) => return Ok(false),
             Ok(Joining::Resume) => return Ok(true),
-            Ok(Joining::Join { add, set_aside }) => (add, set_aside),
+            Ok(Joining::Join { add: needs_member_add, set_aside: has_old_data }) => {
+                (needs_member_add, has_old_data)
+            }
         };
-        let is_member = self.members.iter().any(|m| m.host == host && m.started);
-        if set_aside && is_member && data == Some(self.cluster) {
+        let is_member = self.members.iter().any(|member| member.host == host && member.started);
+        if has_old_data && is_member && data_cluster_id == Some(self.cluster_id) {
             bail!("rule 5: {host} loses the data of its member");
         }
-        if add {
-            // etcd allows one learner.
+
+        if needs_member_add {
+            // etcd allows only one learner at a time.
             if self.members.iter().any(|member| member.learner) {
                 return Ok(false);
             }
             let id = self.members.iter().map(|member| member.id).max().unwrap_or(0) + 1;
             let host = host.to_owned();
-            self.members.push(Voter { id, host, learner: true, started: false });
+            self.members.push(SimulatedMember { id, host, learner: true, started: false });
         }
-        if crashes {
+
+        if should_crash {
             return Ok(false);
         }
-        self.machines.get_mut(host).unwrap().data = Some(self.cluster);
-        self.members.iter_mut().filter(|m| m.host == host).for_each(|m| m.started = true);
+        self.machines.get_mut(host).unwrap().data_cluster_id = Some(self.cluster_id);
+        for member in self.members.iter_mut().filter(|member| member.host == host) {
+            member.started = true;
+        }
         Ok(true)
     }
 
-    fn act_as_controller(&mut self, orders: Orders, crashes: bool) -> anyhow::Result<()> {
+    fn act_as_controller(
+        &mut self,
+        actions: ControllerActions,
+        should_crash: bool,
+    ) -> anyhow::Result<()> {
         if !self.has_api() {
             return Ok(());
         }
-        if self.refused && (orders.member.is_some() || !orders.statuses.is_empty()) {
+        if self.is_unsupported && (actions.member.is_some() || !actions.statuses.is_empty()) {
             bail!("rule 11: the controller changes objects");
         }
-        for (component, version, status) in orders.statuses {
-            let stored = self.store.statuses.entry(component).or_default();
-            if stored.0 == version {
-                if stored.1.observed != status.observed {
-                    self.requests.insert(component, self.now);
+
+        for (component, Versioned { version, value: status }) in actions.statuses {
+            let stored_status = self.store.statuses.entry(component).or_default();
+            if stored_status.version == version {
+                if stored_status.value.observed != status.observed {
+                    self.request_times.insert(component, self.now);
                 }
-                *stored = (version + 1, status);
+                *stored_status = Versioned::new(version + 1, status);
             }
-            if crashes {
+            if should_crash {
                 return Ok(());
             }
         }
-        if orders.unlock == Some(self.store.restart.0) {
-            self.store.restart =
-                (self.store.restart.0 + 1, Restart { holder: None, ended: self.now });
+
+        if actions.unlock_version == Some(self.store.restart.version) {
+            self.store.restart = Versioned::new(
+                self.store.restart.version + 1,
+                Restart { holder: None, ended: self.now },
+            );
         }
-        if let Some((version, keyring)) = orders.keyring
-            && version == self.store.keyring.0
+        if let Some(Versioned { version, value: keyring }) = actions.keyring
+            && version == self.store.keyring.version
         {
-            self.store.keyring = (version + 1, keyring);
+            self.store.keyring = Versioned::new(version + 1, keyring);
         }
-        if orders.rewrite {
+
+        if actions.should_rewrite {
             for index in 0..self.store.values.len() {
-                if !self.random.one_in(4) || self.is_calm {
+                if !self.random.one_in(4) || self.is_fault_free {
                     self.write_value(index);
                 }
             }
         }
-        match orders.member {
+
+        match actions.member {
             Some(MemberStep::Promote(id)) => {
-                let voter = self.members.iter().position(|member| member.id == id);
-                if let Some(at) = voter
-                    && self.is_ready(&self.members[at].host.clone(), Component::Etcd)
+                let position = self.members.iter().position(|member| member.id == id);
+                if let Some(index) = position
+                    && self.is_ready(&self.members[index].host.clone(), Component::Etcd)
                 {
-                    self.members[at].learner = false;
+                    self.members[index].learner = false;
                 }
             }
             Some(MemberStep::Remove(id)) => {
-                let lost = self.members.iter().find(|member| member.id == id);
-                // A member that has just come back may miss the last question.
-                let is_healthy = lost.is_some_and(|member| {
+                let removed_member = self.members.iter().find(|member| member.id == id);
+                // A member that has only just recovered may have missed the last health check.
+                let is_healthy = removed_member.is_some_and(|member| {
                     let process = self.machines[&member.host].processes.get(&Component::Etcd);
                     self.is_ready(&member.host, Component::Etcd)
                         && process.is_some_and(|process| process.ready + 60 < self.now)
                 });
-                if is_healthy && self.faults == orders.faults {
-                    bail!("rule 6: healthy member {lost:?} is removed");
+                if is_healthy && self.fault_count == actions.fault_count {
+                    bail!("rule 6: healthy member {removed_member:?} is removed");
                 }
                 self.members.retain(|member| member.id != id);
             }
@@ -426,17 +541,21 @@ impl World {
         Ok(())
     }
 
-    /// Writes a value through any API server.
+    /// Writes a value through a randomly chosen API server.
     pub(crate) fn write_value(&mut self, index: usize) {
-        // The operator cannot know a host that is down and has no Node (docs/operator.md).
-        let ready: Vec<String> = self.store.nodes.iter().cloned().collect();
-        let ready: Vec<&String> =
-            ready.iter().filter(|host| self.is_ready(host, Component::ApiServer)).collect();
-        if ready.is_empty() {
+        // The operator cannot know about a host that is down and has no Node (docs/operator.md).
+        let ready_hosts: Vec<&String> = self
+            .store
+            .nodes
+            .iter()
+            .filter(|host| self.is_ready(host, Component::ApiServer))
+            .collect();
+        if ready_hosts.is_empty() {
             return;
         }
-        let host = ready[self.random.below(ready.len())];
-        let loaded = &self.machines[host].processes[&Component::ApiServer].loaded;
-        self.store.values[index] = loaded.first().copied().unwrap_or(Provider::Identity);
+
+        let host = ready_hosts[self.random.below(ready_hosts.len())];
+        let providers = &self.machines[host].processes[&Component::ApiServer].loaded_providers;
+        self.store.values[index] = providers.first().copied().unwrap_or(Provider::Identity);
     }
 }

@@ -1,11 +1,11 @@
 //! Simulated clusters: three hosts, an API, etcd, two controllers and an agent on each host.
 //!
-//! Agents and controllers act on views that are late or incomplete, and may crash between two
-//! steps. The rules of `docs/operator.md` are checked after each step. A planted bug is a lie in the
-//! view: it has the effect of a missing check.
+//! Agents and controllers act on stale or incomplete observations, and may crash between two steps.
+//! The safety rules of `docs/operator.md` are checked after each step. A planted bug falsifies the
+//! observation, which has the same effect as a missing check.
 //!
-//! `SEEDS=100000 cargo test -p mainstay-operator-plan --test simulation rules` runs more clusters, and
-//! `TRACE=1 SEED=7 SEEDS=1` prints the history of one.
+//! `SEEDS=100000 cargo test -p mainstay-operator-plan --test simulation rules` runs more clusters,
+//! and `TRACE=1 SEED=7 SEEDS=1` prints the history of one.
 
 #![expect(
     clippy::unwrap_used,
@@ -14,7 +14,7 @@
 )]
 
 mod actors;
-mod humans;
+mod faults;
 mod world;
 
 use anyhow::anyhow;
@@ -22,59 +22,67 @@ use mainstay_testing::gate_or_soak;
 
 use std::collections::BTreeSet;
 
-use world::{Bug, World};
+use world::{ClusterSimulation, PlantedBug};
 
-/// Steps with faults, and rounds without them in which the cluster has to come to rest.
-const CHAOS: usize = 220;
-const CALM: usize = 900;
-const LIVE_ONE_IN: u64 = 10;
-const WARM_ONE_IN: u64 = 3;
+/// Number of steps during which faults are injected.
+const FAULT_STEPS: usize = 220;
+/// Number of fault-free rounds within which the cluster must converge.
+const RECOVERY_ROUNDS_MAX: usize = 900;
+const LIVENESS_SEED_INTERVAL: u64 = 10;
+const WARM_UP_SEED_INTERVAL: u64 = 3;
 
-fn run(seed: u64, bug: Option<Bug>) -> anyhow::Result<()> {
-    let mut world = World::new(seed, bug);
-    if seed.is_multiple_of(WARM_ONE_IN) {
+fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> anyhow::Result<()> {
+    let mut world = ClusterSimulation::new(seed, bug);
+    if seed.is_multiple_of(WARM_UP_SEED_INTERVAL) {
         world.warm_up()?;
     }
-    for _ in 0..CHAOS {
-        world.chaos()?;
+    for _ in 0..FAULT_STEPS {
+        world.run_chaos_step()?;
     }
-    // Coming to rest takes ten times as long as the faults, so not every cluster is asked to.
-    if !seed.is_multiple_of(LIVE_ONE_IN) {
+
+    // Convergence takes ten times as long as the fault phase, so only some seeds check it.
+    if !seed.is_multiple_of(LIVENESS_SEED_INTERVAL) {
         return Ok(());
     }
-    world.repair();
-    for round in 0..CALM {
-        world.calm(round)?;
-        if round % 10 == 9 && world.rounds_with_api > 50 && world.unrest().is_none() {
+
+    world.repair_hosts();
+    for round in 0..RECOVERY_ROUNDS_MAX {
+        world.run_recovery_round(round)?;
+        if round % 10 == 9 && world.rounds_with_api > 50 && world.describe_pending_work().is_none()
+        {
             return Ok(());
         }
     }
-    Err(anyhow!("liveness: {}", world.unrest().unwrap_or_default()))
+    Err(anyhow!("liveness: {}", world.describe_pending_work().unwrap_or_default()))
 }
 
 #[test]
-fn rules_hold_in_simulated_clusters() {
-    let seeds = std::env::var("SEEDS")
+fn operator_safety_rules_hold_in_simulated_clusters() {
+    let seed_count = std::env::var("SEEDS")
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(gate_or_soak(500, 2000));
-    let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    let failed = |seed| run(seed, None).err().map(|why| format!("seed {seed}: {why}"));
-    let failures: Vec<String> = (first..first + seeds).filter_map(failed).take(10).collect();
+    let first_seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+
+    let describe_failure =
+        |seed| run_simulation(seed, None).err().map(|error| format!("seed {seed}: {error}"));
+    let failures: Vec<String> =
+        (first_seed..first_seed + seed_count).filter_map(describe_failure).take(10).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[test]
-fn planted_bugs_are_caught() {
-    let mut missed = BTreeSet::new();
-    for (bug, rule) in Bug::ALL {
-        let caught = (0..3000).find_map(|seed| {
-            let why = run(seed, Some(bug)).err()?.to_string();
-            why.starts_with(rule).then_some(why)
+fn operator_simulation_detects_every_planted_bug() {
+    let mut missed_bugs = BTreeSet::new();
+    for (bug, rule) in PlantedBug::ALL {
+        let violation = (0..3000).find_map(|seed| {
+            let error = run_simulation(seed, Some(bug)).err()?.to_string();
+            error.starts_with(rule).then_some(error)
         });
-        if caught.is_none() {
-            missed.insert(format!("{bug:?}: {rule}"));
+        if violation.is_none() {
+            missed_bugs.insert(format!("{bug:?}: {rule}"));
         }
     }
-    assert!(missed.is_empty(), "not caught: {missed:?}");
+
+    assert!(missed_bugs.is_empty(), "not caught: {missed_bugs:?}");
 }

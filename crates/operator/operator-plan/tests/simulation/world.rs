@@ -1,4 +1,4 @@
-//! Simulated hosts, objects and processes, with the rules that are checked.
+//! Simulated hosts, API objects and processes, and the invariants that they must satisfy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,190 +8,225 @@ use mainstay_operator_plan::{
     Rollout, Status, View,
 };
 
-use crate::actors::Plan;
+use crate::actors::PendingAction;
 
 pub(crate) const HOSTS: [&str; 3] = ["a", "b", "c"];
-pub(crate) const PERIODS: Periods =
+pub(crate) const TIMINGS: Periods =
     Periods { settle: 5, restart_timeout: 60, rotation: 400, silence: 60 };
-/// Age in seconds from which a report counts as missing.
-const REPORT_AGE_MAX: u64 = 40;
+/// Age at which an agent's report is treated as missing.
+const REPORT_AGE_SECS_MAX: u64 = 40;
 
-/// Lie in the view that has the effect of a missing check.
+/// A falsified observation that has the same effect as a missing safety check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bug {
+pub(crate) enum PlantedBug {
     /// Other members and their API servers always seem healthy.
     MembersSeemHealthy,
     /// The restart lock always seems free.
     LockSeemsFree,
     /// API servers seem to have loaded each file.
     FilesSeemLoaded,
-    /// Values always seem to have the form of the writer.
+    /// All stored values seem to use the current write provider.
     ValuesSeemWritten,
-    /// Values with an older key seem to have the writer's.
+    /// Values encrypted with an older key seem to use the current one.
     KeysSeemUnused,
     /// Members of lost hosts seem down.
-    StrangersSeemDown,
-    /// Missing answers seem good.
-    SilenceSeemsGood,
-    /// A manifest that a human took away seems to be missing for long.
-    HandsAreForgotten,
+    MembersWithoutNodeSeemDown,
+    /// Missing responses are treated as healthy.
+    MissingResponsesSeemHealthy,
+    /// A manually removed manifest seems to have been missing since before the last request.
+    ManualRemovalIsIgnored,
     /// Data of the host's own member seems foreign.
     DataSeemsForeign,
-    /// A cluster that has to be refused seems like any other.
-    RefusalIsForgotten,
+    /// An unsupported cluster seems to be supported.
+    UnsupportedClusterIsAccepted,
     /// Hosts without an API server seem to have a ready one.
     ServersSeemPresent,
 }
 
-impl Bug {
-    pub(crate) const ALL: [(Bug, &str); 11] = [
-        (Bug::MembersSeemHealthy, "rule 1:"),
-        (Bug::LockSeemsFree, "rule 2:"),
-        (Bug::FilesSeemLoaded, "rule 3:"),
-        (Bug::KeysSeemUnused, "rule 4:"),
-        (Bug::DataSeemsForeign, "rule 5:"),
-        (Bug::StrangersSeemDown, "rule 6:"),
-        (Bug::SilenceSeemsGood, "rule 7:"),
-        (Bug::HandsAreForgotten, "rule 8:"),
-        (Bug::ValuesSeemWritten, "rule 10:"),
-        (Bug::RefusalIsForgotten, "rule 11:"),
-        (Bug::ServersSeemPresent, "rule 12:"),
+impl PlantedBug {
+    pub(crate) const ALL: [(PlantedBug, &str); 11] = [
+        (PlantedBug::MembersSeemHealthy, "rule 1:"),
+        (PlantedBug::LockSeemsFree, "rule 2:"),
+        (PlantedBug::FilesSeemLoaded, "rule 3:"),
+        (PlantedBug::KeysSeemUnused, "rule 4:"),
+        (PlantedBug::DataSeemsForeign, "rule 5:"),
+        (PlantedBug::MembersWithoutNodeSeemDown, "rule 6:"),
+        (PlantedBug::MissingResponsesSeemHealthy, "rule 7:"),
+        (PlantedBug::ManualRemovalIsIgnored, "rule 8:"),
+        (PlantedBug::ValuesSeemWritten, "rule 10:"),
+        (PlantedBug::UnsupportedClusterIsAccepted, "rule 11:"),
+        (PlantedBug::ServersSeemPresent, "rule 12:"),
     ];
 }
 
-/// Small generator of random numbers (SplitMix64).
-pub(crate) struct Random(u64);
+/// A small deterministic random number generator.
+pub(crate) struct SplitMix64(u64);
 
-impl Random {
+impl SplitMix64 {
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((z ^ (z >> 31)) % bound as u64).unwrap()
+        let mut bits = self.0;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        usize::try_from((bits ^ (bits >> 31)) % bound as u64).unwrap()
     }
 
-    pub(crate) fn one_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
+    pub(crate) fn one_in(&mut self, denominator: usize) -> bool {
+        self.below(denominator) == 0
     }
 }
 
-/// Directory of a revision.
+/// The directory in which an agent records a revision.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Directory {
+pub(crate) struct RevisionDirectory {
+    // RENAME proved=was_healthy
     pub(crate) proved: bool,
+    // RENAME failed=has_failed
     pub(crate) failed: bool,
     pub(crate) requested_at: u64,
 }
 
 /// Files of one component on one host.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct ComponentFiles {
+    // RENAME manifest=manifest_revision
     pub(crate) manifest: Option<u32>,
-    pub(crate) placed: u64,
-    pub(crate) directories: BTreeMap<u32, Directory>,
-    /// Time at which a human took the manifest away.
-    pub(crate) taken: Option<u64>,
-    /// Time at which the agent noticed that.
+    pub(crate) installed_at: u64,
+    pub(crate) directories: BTreeMap<u32, RevisionDirectory>,
+    /// When an administrator removed the manifest.
+    pub(crate) removed_at: Option<u64>,
+    /// When the agent noticed that the manifest was missing.
     pub(crate) missing_at: Option<u64>,
-    /// Time of the request, in the directory that is written before the manifest.
-    pub(crate) prepared: u64,
+    /// The request time in the staging directory, which is written before the manifest.
+    pub(crate) staged_request_time: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Process {
+pub(crate) struct SimulatedProcess {
     pub(crate) revision: u32,
-    /// Time from which the process is ready. `u64::MAX`: never.
+    /// When the process becomes ready, or `u64::MAX` if it never does.
+    // RENAME ready=ready_at
     pub(crate) ready: u64,
     /// Encryption file that an API server has loaded.
-    pub(crate) loaded: Vec<Provider>,
-    /// Whether the operator has stopped its predecessor.
+    pub(crate) loaded_providers: Vec<Provider>,
+    /// Whether the operator stopped a running process to start this one.
+    // RENAME restarted=is_restart
     pub(crate) restarted: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Machine {
-    pub(crate) up: bool,
+pub(crate) struct SimulatedHost {
+    pub(crate) is_up: bool,
+    // RENAME cordoned=is_cordoned
     pub(crate) cordoned: bool,
-    pub(crate) disks: BTreeMap<Component, Disk>,
-    pub(crate) processes: BTreeMap<Component, Process>,
+    pub(crate) disks: BTreeMap<Component, ComponentFiles>,
+    pub(crate) processes: BTreeMap<Component, SimulatedProcess>,
+    // RENAME file=encryption_file
     pub(crate) file: Vec<Provider>,
-    /// Cluster that the etcd data belongs to.
-    pub(crate) data: Option<u64>,
+    /// ID of the cluster to which the host's etcd data belongs.
+    pub(crate) data_cluster_id: Option<u64>,
 }
 
-/// Everything that the API stores. A restore brings back an old copy.
+/// An API object with its resource version, for optimistic concurrency control.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Versioned<T> {
+    pub(crate) version: u64,
+    pub(crate) value: T,
+}
+
+impl<T> Versioned<T> {
+    pub(crate) fn new(version: u64, value: T) -> Self {
+        Versioned { version, value }
+    }
+}
+
+/// Everything that the Kubernetes API stores. A restore replaces it with an old copy.
 #[derive(Clone, Default)]
-pub(crate) struct Store {
+pub(crate) struct ApiObjects {
+    // RENAME wanted=redeployment_reasons
     pub(crate) wanted: BTreeMap<Component, u32>,
-    pub(crate) statuses: BTreeMap<Component, (u64, Status)>,
-    pub(crate) restart: (u64, Restart),
-    pub(crate) keyring: (u64, Keyring),
+    pub(crate) statuses: BTreeMap<Component, Versioned<Status>>,
+    // RENAME restart=restart_lock
+    pub(crate) restart: Versioned<Restart>,
+    pub(crate) keyring: Versioned<Keyring>,
     pub(crate) cipher: Option<Cipher>,
+    // RENAME reason=rotation_reason
     pub(crate) reason: u32,
+    /// The latest report from each host, with the time at which it was written.
     pub(crate) reports: BTreeMap<String, (u64, Report)>,
     pub(crate) nodes: BTreeSet<String>,
+    /// The provider with which each stored value was written.
     pub(crate) values: Vec<Provider>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Voter {
+pub(crate) struct SimulatedMember {
     pub(crate) id: u64,
     pub(crate) host: String,
+    // RENAME learner=is_learner
     pub(crate) learner: bool,
+    // RENAME started=has_started
     pub(crate) started: bool,
 }
 
-pub(crate) struct World {
-    pub(crate) random: Random,
-    pub(crate) bug: Option<Bug>,
+pub(crate) struct ClusterSimulation {
+    pub(crate) random: SplitMix64,
+    pub(crate) bug: Option<PlantedBug>,
     pub(crate) now: u64,
-    pub(crate) store: Store,
-    pub(crate) backup: Store,
-    pub(crate) machines: BTreeMap<String, Machine>,
-    pub(crate) members: Vec<Voter>,
-    pub(crate) cluster: u64,
-    /// Number of faults and human actions so far. A check cannot foresee the next one.
-    pub(crate) faults: u64,
-    pub(crate) plans: BTreeMap<String, Plan>,
-    pub(crate) broken: BTreeSet<(Component, u32)>,
+    pub(crate) store: ApiObjects,
+    pub(crate) backup: ApiObjects,
+    pub(crate) machines: BTreeMap<String, SimulatedHost>,
+    pub(crate) members: Vec<SimulatedMember>,
+    pub(crate) cluster_id: u64,
+    /// Number of faults and administrator actions so far. A change shows that something happened
+    /// after a decision, which the operator could not have foreseen.
+    pub(crate) fault_count: u64,
+    pub(crate) pending_actions: BTreeMap<String, PendingAction>,
+    pub(crate) broken_revisions: BTreeSet<(Component, u32)>,
     /// Time at which the controller last stored a new request for each component.
-    pub(crate) requests: BTreeMap<Component, u64>,
-    pub(crate) refused: bool,
-    pub(crate) is_calm: bool,
+    pub(crate) request_times: BTreeMap<Component, u64>,
+    pub(crate) is_unsupported: bool,
+    pub(crate) is_fault_free: bool,
     /// Rounds without faults in which an API server was ready.
     pub(crate) rounds_with_api: usize,
-    traces: bool,
+    is_tracing: bool,
 }
 
-impl World {
-    pub(crate) fn new(seed: u64, bug: Option<Bug>) -> World {
+impl ClusterSimulation {
+    pub(crate) fn new(seed: u64, bug: Option<PlantedBug>) -> ClusterSimulation {
         let mut machines = BTreeMap::new();
         for name in HOSTS {
-            let mut machine = Machine { up: true, data: Some(1), ..Machine::default() };
+            let mut machine =
+                SimulatedHost { is_up: true, data_cluster_id: Some(1), ..SimulatedHost::default() };
             for component in Component::ALL {
-                let disk = Disk { manifest: Some(1), ..Disk::default() };
+                let disk = ComponentFiles { manifest: Some(1), ..ComponentFiles::default() };
                 machine.disks.insert(component, disk);
-                let process =
-                    Process { revision: 1, ready: 0, loaded: Vec::new(), restarted: false };
+                let process = SimulatedProcess {
+                    revision: 1,
+                    ready: 0,
+                    loaded_providers: Vec::new(),
+                    restarted: false,
+                };
                 machine.processes.insert(component, process);
             }
             machines.insert(name.to_owned(), machine);
         }
-        let members = HOSTS.iter().zip(1..).map(|(name, id)| Voter {
+
+        let members = HOSTS.iter().zip(1..).map(|(name, id)| SimulatedMember {
             id,
             host: (*name).to_owned(),
             learner: false,
             started: true,
         });
-        let store = Store {
+        let store = ApiObjects {
             nodes: HOSTS.iter().map(|name| (*name).to_owned()).collect(),
             values: vec![Provider::Identity; 4],
-            ..Store::default()
+            ..ApiObjects::default()
         };
-        let mut random = Random(seed);
-        let refused = random.one_in(40);
-        World {
+
+        let mut random = SplitMix64(seed);
+        let is_unsupported = random.one_in(40);
+        ClusterSimulation {
             random,
             bug,
             now: 1000,
@@ -199,71 +234,74 @@ impl World {
             store,
             machines,
             members: members.collect(),
-            cluster: 1,
-            faults: 0,
-            plans: BTreeMap::new(),
-            broken: BTreeSet::new(),
-            requests: BTreeMap::new(),
-            refused,
-            is_calm: false,
+            cluster_id: 1,
+            fault_count: 0,
+            pending_actions: BTreeMap::new(),
+            broken_revisions: BTreeSet::new(),
+            request_times: BTreeMap::new(),
+            is_unsupported,
+            is_fault_free: false,
             rounds_with_api: 0,
-            traces: std::env::var_os("TRACE").is_some(),
+            is_tracing: std::env::var_os("TRACE").is_some(),
         }
     }
 
     /// Prints a line of history if `TRACE` is set.
-    pub(crate) fn trace(&self, line: impl Fn() -> String) {
-        if self.traces {
-            println!("{} {}", self.now, line());
+    pub(crate) fn trace(&self, format_line: impl Fn() -> String) {
+        if self.is_tracing {
+            println!("{} {}", self.now, format_line());
         }
     }
 
     /// Returns whether a component runs and is ready. etcd also needs a quorum.
     pub(crate) fn is_ready(&self, host: &str, component: Component) -> bool {
-        let runs = |component| {
-            let machine = self.machines.get(host).filter(|machine| machine.up);
+        let is_running = |component| {
+            let machine = self.machines.get(host).filter(|machine| machine.is_up);
             let process = machine.and_then(|machine| machine.processes.get(&component));
             process.is_some_and(|process| process.ready <= self.now)
         };
         match component {
-            Component::Etcd => self.member_runs(host) && self.has_quorum(None),
-            Component::ApiServer => runs(component) && self.is_ready(host, Component::Etcd),
-            _ => runs(component),
+            Component::Etcd => self.is_member_running(host) && self.has_quorum(None),
+            Component::ApiServer => is_running(component) && self.is_ready(host, Component::Etcd),
+            _ => is_running(component),
         }
     }
 
-    fn member_runs(&self, host: &str) -> bool {
-        let machine = self.machines.get(host).filter(|machine| machine.up);
+    fn is_member_running(&self, host: &str) -> bool {
+        let machine = self.machines.get(host).filter(|machine| machine.is_up);
         let process = machine.and_then(|machine| machine.processes.get(&Component::Etcd));
         process.is_some_and(|process| process.ready <= self.now)
-            && machine.is_some_and(|machine| machine.data == Some(self.cluster))
+            && machine.is_some_and(|machine| machine.data_cluster_id == Some(self.cluster_id))
             && self.members.iter().any(|member| member.host == host)
     }
 
-    /// Returns whether the voters have a quorum, also without `host`.
-    pub(crate) fn has_quorum(&self, without: Option<&str>) -> bool {
+    /// Returns whether the running voters form a quorum, not counting the one on `excluded_host`.
+    pub(crate) fn has_quorum(&self, excluded_host: Option<&str>) -> bool {
         let voters = self.members.iter().filter(|member| !member.learner);
-        let alive =
-            voters.clone().filter(|m| Some(&*m.host) != without && self.member_runs(&m.host));
-        alive.count() > voters.count() / 2
+        let running_voters = voters.clone().filter(|member| {
+            Some(&*member.host) != excluded_host && self.is_member_running(&member.host)
+        });
+        running_voters.count() > voters.count() / 2
     }
 
-    /// Returns whether a client reaches an API server.
+    /// Returns whether any API server is ready.
     pub(crate) fn has_api(&self) -> bool {
         self.machines.keys().any(|host| self.is_ready(host, Component::ApiServer))
     }
 
     /// Returns the state of a host's disk and processes, as its own agent sees it.
+    // RENAME installed=component_states
     pub(crate) fn installed(&self, host: &str) -> BTreeMap<Component, Installed> {
         let machine = &self.machines[host];
-        let state = |(component, disk): (&Component, &Disk)| {
+        let observe_component = |(component, disk): (&Component, &ComponentFiles)| {
             let revision = disk.manifest;
             let directory = revision.and_then(|revision| disk.directories.get(&revision));
             let process = machine.processes.get(component);
-            let runs = process.is_some_and(|process| Some(process.revision) == revision);
-            let older = disk.directories.range(..revision.unwrap_or(0)).rev();
-            let mut failed =
+            let is_running = process.is_some_and(|process| Some(process.revision) == revision);
+            let older_revisions = disk.directories.range(..revision.unwrap_or(0)).rev();
+            let mut failed_revisions =
                 disk.directories.iter().rev().filter(|(_, directory)| directory.failed);
+
             let installed = Installed {
                 revision,
                 newest: disk.directories.keys().next_back().copied().unwrap_or(0),
@@ -272,75 +310,91 @@ impl World {
                     .values()
                     .next_back()
                     .map_or(0, |directory| directory.requested_at),
-                missing_at: if self.bug == Some(Bug::HandsAreForgotten) {
+                missing_at: if self.bug == Some(PlantedBug::ManualRemovalIsIgnored) {
                     Some(0)
                 } else {
                     disk.missing_at
                 },
                 recorded: directory.is_some(),
                 proved: directory.is_some_and(|directory| directory.proved),
-                healthy: runs && self.is_ready(host, *component),
-                age: self.now - disk.placed,
+                healthy: is_running && self.is_ready(host, *component),
+                age: self.now - disk.installed_at,
                 keeps_pod: *component == Component::Etcd && self.keeps_pod(),
-                former: older.filter(|(_, directory)| directory.proved).map(|(r, _)| *r).next(),
-                failed: failed.next().map(|(revision, _)| *revision),
+                former: older_revisions
+                    .filter(|(_, directory)| directory.proved)
+                    .map(|(revision, _)| *revision)
+                    .next(),
+                failed: failed_revisions.next().map(|(revision, _)| *revision),
                 failure: String::new(),
             };
             (*component, installed)
         };
-        machine.disks.iter().map(state).collect()
+        machine.disks.iter().map(observe_component).collect()
     }
 
-    /// Returns whether the latest revision of etcd has only a new reason. Every second one has.
+    /// Returns whether etcd's latest revision changes only the redeployment reason. The simulation
+    /// assumes this for every even revision that is not broken.
     fn keeps_pod(&self) -> bool {
-        let latest = self.store.statuses.get(&Component::Etcd).map_or(0, |(_, s)| s.latest);
-        latest.is_multiple_of(2) && !self.broken.contains(&(Component::Etcd, latest))
+        let latest_revision =
+            self.store.statuses.get(&Component::Etcd).map_or(0, |status| status.value.latest);
+        latest_revision.is_multiple_of(2)
+            && !self.broken_revisions.contains(&(Component::Etcd, latest_revision))
     }
 
-    /// Looks at the cluster as `actor` does. Returns the view, and whether a response about another
-    /// host is missing. `None`: no API server answers.
-    pub(crate) fn view(&mut self, actor: &str) -> Option<(View, bool)> {
+    /// Observes the cluster on behalf of `actor`. Returns the observation and whether a response
+    /// about another host was lost, or `None` if no API server responds.
+    pub(crate) fn observe_cluster(&mut self, actor: &str) -> Option<(View, bool)> {
         if !self.has_api() || self.random.one_in(30) {
             return None;
         }
+
         let mut is_partial = false;
         let mut hosts = BTreeMap::new();
         for name in self.store.nodes.clone() {
-            let misses = !self.is_calm && self.random.one_in(12);
-            let answers = !misses || self.bug == Some(Bug::SilenceSeemsGood);
+            let is_response_lost = !self.is_fault_free && self.random.one_in(12);
+            let is_responsive =
+                !is_response_lost || self.bug == Some(PlantedBug::MissingResponsesSeemHealthy);
             let (time, report) = self.store.reports.get(&name).cloned().unwrap_or_default();
-            let is_fresh = time > 0 && self.now < time + REPORT_AGE_MAX;
-            // Only a fresh report of a missing API server excuses the silence. A server that has
-            // started since makes no restart less safe. The host's member has to answer anyway.
-            let reported = report.components.get(&Component::ApiServer).filter(|_| is_fresh);
-            is_partial |=
-                misses && name != actor && reported.is_none_or(|state| state.revision.is_some());
+            let is_fresh = time > 0 && self.now < time + REPORT_AGE_SECS_MAX;
+            // A lost response is only acceptable if a fresh report shows that the host has no API
+            // server. A server that has started since then cannot make a restart less safe, and the
+            // host's member must respond in any case.
+            let reported_state = report.components.get(&Component::ApiServer).filter(|_| is_fresh);
+            is_partial |= is_response_lost
+                && name != actor
+                && reported_state.is_none_or(|state| state.revision.is_some());
+
             let machine = self.machines.get(&name);
             let host = Host {
-                ready: machine.is_some_and(|machine| machine.up) && answers,
+                ready: machine.is_some_and(|machine| machine.is_up) && is_responsive,
                 cordoned: machine.is_some_and(|machine| machine.cordoned),
-                api_ready: answers
+                api_ready: is_responsive
                     && (self.is_ready(&name, Component::ApiServer)
-                        || self.bug == Some(Bug::MembersSeemHealthy)),
+                        || self.bug == Some(PlantedBug::MembersSeemHealthy)),
                 report: is_fresh.then_some(report),
             };
             hosts.insert(name, host);
         }
+
         let mut view = View {
             now: self.now,
             hosts,
             rollouts: self.rollouts(),
-            restart: self.store.restart.1.clone(),
-            members: Some(self.seen_members(actor, &mut is_partial)),
+            restart: self.store.restart.value.clone(),
+            members: Some(self.observe_members(actor, &mut is_partial)),
             alarm: false,
-            refusal: self.refused.then(|| "this is OpenShift".to_owned()),
+            refusal: self.is_unsupported.then(|| "this is OpenShift".to_owned()),
         };
+
         match self.bug {
-            Some(Bug::LockSeemsFree) if self.random.one_in(2) => view.restart = Restart::default(),
-            Some(Bug::RefusalIsForgotten) => view.refusal = None,
-            Some(Bug::ServersSeemPresent) if HOSTS.contains(&actor) => {
+            Some(PlantedBug::LockSeemsFree) if self.random.one_in(2) => {
+                view.restart = Restart::default()
+            }
+            Some(PlantedBug::UnsupportedClusterIsAccepted) => view.refusal = None,
+            Some(PlantedBug::ServersSeemPresent) if HOSTS.contains(&actor) => {
                 for (_, host) in view.hosts.iter_mut().filter(|(name, _)| *name != actor) {
-                    (host.api_ready, host.report) = (true, None);
+                    host.api_ready = true;
+                    host.report = None;
                 }
             }
             _ => {}
@@ -349,58 +403,78 @@ impl World {
     }
 
     fn rollouts(&self) -> BTreeMap<Component, Rollout> {
-        let rollout = |component| {
-            let status = self.store.statuses.get(&component).cloned().unwrap_or_default().1;
-            (component, Rollout { wanted: self.wanted(component), managed: true, status })
+        let build_rollout = |component| {
+            let status = self.store.statuses.get(&component).cloned().unwrap_or_default().value;
+            (component, Rollout { wanted: self.desired_spec(component), managed: true, status })
         };
-        Component::ALL.into_iter().map(rollout).collect()
+        Component::ALL.into_iter().map(build_rollout).collect()
     }
 
-    /// Returns what makes a new revision of a component when it changes.
-    fn wanted(&self, component: Component) -> String {
-        let asked = self.store.wanted.get(&component).copied().unwrap_or(0);
-        let has_file = component == Component::ApiServer && !self.store.keyring.1.file.is_empty();
-        match (asked, has_file) {
+    /// Returns the settings of a component whose modification triggers a new revision.
+    fn desired_spec(&self, component: Component) -> String {
+        let reason = self.store.wanted.get(&component).copied().unwrap_or(0);
+        let has_file =
+            component == Component::ApiServer && !self.store.keyring.value.file.is_empty();
+        match (reason, has_file) {
             (0, false) => String::new(),
-            _ => format!("{asked} {has_file}"),
+            _ => format!("{reason} {has_file}"),
         }
     }
 
-    fn seen_members(&mut self, actor: &str, is_partial: &mut bool) -> Vec<Member> {
-        let mut seen = Vec::new();
+    fn observe_members(&mut self, actor: &str, is_partial: &mut bool) -> Vec<Member> {
+        let mut members = Vec::new();
         for member in self.members.clone() {
-            let misses = !self.is_calm && self.random.one_in(12);
-            *is_partial |= misses && member.host != actor;
+            let is_response_lost = !self.is_fault_free && self.random.one_in(12);
+            *is_partial |= is_response_lost && member.host != actor;
             let host = Some(member.host.clone()).filter(|host| self.store.nodes.contains(host));
-            let mut healthy = self.member_runs(&member.host) && !misses;
-            healthy |= misses && self.bug == Some(Bug::SilenceSeemsGood);
-            healthy |= self.bug == Some(Bug::MembersSeemHealthy);
-            healthy &= self.bug != Some(Bug::StrangersSeemDown) || host.is_some();
-            let leader = self.members.first().is_some_and(|first| first.id == member.id);
-            let Voter { id, learner, started, .. } = member;
-            seen.push(Member { id, host, learner, started, healthy, leader });
+
+            let mut is_healthy = self.is_member_running(&member.host) && !is_response_lost;
+            is_healthy |=
+                is_response_lost && self.bug == Some(PlantedBug::MissingResponsesSeemHealthy);
+            is_healthy |= self.bug == Some(PlantedBug::MembersSeemHealthy);
+            is_healthy &=
+                self.bug != Some(PlantedBug::MembersWithoutNodeSeemDown) || host.is_some();
+
+            let is_leader = self.members.first().is_some_and(|first| first.id == member.id);
+            let SimulatedMember { id, learner: is_learner, started: has_started, .. } = member;
+            members.push(Member {
+                id,
+                host,
+                learner: is_learner,
+                started: has_started,
+                healthy: is_healthy,
+                leader: is_leader,
+            });
         }
-        seen
+        members
     }
 
-    /// Checks what must be true after every step.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    /// Checks the encryption rules (3, 4 and 10), which must hold after every step.
+    pub(crate) fn check_invariants(&self) -> anyhow::Result<()> {
         let servers = self.machines.iter().filter(|(name, machine)| {
-            machine.up
+            machine.is_up
                 && machine.processes.contains_key(&Component::ApiServer)
                 && self.store.nodes.contains(*name)
                 && self.is_ready(name, Component::ApiServer)
         });
         let files: Vec<(&String, &[Provider])> = servers
             .map(|(name, machine)| {
-                let loaded = &machine.processes[&Component::ApiServer].loaded;
-                (name, if loaded.is_empty() { &[Provider::Identity] } else { &loaded[..] })
+                let loaded_providers = &machine.processes[&Component::ApiServer].loaded_providers;
+                (
+                    name,
+                    if loaded_providers.is_empty() {
+                        &[Provider::Identity]
+                    } else {
+                        &loaded_providers[..]
+                    },
+                )
             })
             .collect();
+
         for (name, file) in &files {
-            for (other, theirs) in &files {
-                if !theirs.contains(&file[0]) {
-                    bail!("rule 3: {name} writes {:?}, {other} reads {theirs:?}", file[0]);
+            for (other_host, other_file) in &files {
+                if !other_file.contains(&file[0]) {
+                    bail!("rule 3: {name} writes {:?}, {other_host} reads {other_file:?}", file[0]);
                 }
             }
             for value in &self.store.values {
@@ -409,35 +483,41 @@ impl World {
                 }
             }
         }
-        let keyring = &self.store.keyring.1;
-        let (says_encrypted, ..) = keyring.condition(self.store.cipher, "secrets");
-        if says_encrypted && self.store.values.contains(&Provider::Identity) {
+
+        let keyring = &self.store.keyring.value;
+        let (is_reported_encrypted, ..) = keyring.condition(self.store.cipher, "secrets");
+        if is_reported_encrypted && self.store.values.contains(&Provider::Identity) {
             bail!("rule 10: not everything is encrypted with {keyring:?}");
         }
         Ok(())
     }
 
-    /// Returns what keeps the cluster from being at rest.
-    pub(crate) fn unrest(&self) -> Option<String> {
-        if self.refused {
+    /// Describes why the cluster has not converged, or returns `None` if it has.
+    pub(crate) fn describe_pending_work(&self) -> Option<String> {
+        if self.is_unsupported {
             return None;
         }
-        for (component, (_, status)) in &self.store.statuses {
-            let is_late = status.nodes.values().any(|node| node.current < status.latest);
-            if is_late || status.observed != self.wanted(*component) {
+
+        for (component, Versioned { value: status, .. }) in &self.store.statuses {
+            let is_outdated = status.nodes.values().any(|node| node.current < status.latest);
+            if is_outdated || status.observed != self.desired_spec(*component) {
                 return Some(format!("{component:?} {status:?}"));
             }
         }
-        if let Some(holder) = &self.store.restart.1.holder {
+        if let Some(holder) = &self.store.restart.value.holder {
             return Some(format!("{holder:?} holds the lock"));
         }
-        let keyring = &self.store.keyring.1;
+
+        let keyring = &self.store.keyring.value;
         let is_done = keyring.proved && keyring.encrypted == self.store.cipher.is_some();
         if !is_done && !keyring.file.is_empty() {
             return Some(format!("{keyring:?}, wanted {:?}", self.store.cipher));
         }
-        let strangers =
-            self.members.iter().find(|m| m.learner || !self.store.nodes.contains(&m.host));
-        strangers.map(|member| format!("{member:?}"))
+
+        let unsettled_member = self
+            .members
+            .iter()
+            .find(|member| member.learner || !self.store.nodes.contains(&member.host));
+        unsettled_member.map(|member| format!("{member:?}"))
     }
 }

@@ -1,0 +1,320 @@
+//! Injected faults and administrator actions that the operator must tolerate.
+
+use std::collections::BTreeMap;
+
+use mainstay_operator_plan::{Cipher, Component};
+
+use crate::world::{
+    ClusterSimulation, ComponentFiles, HOSTS, SimulatedHost, SimulatedMember, SimulatedProcess,
+};
+
+const ACTORS: [&str; 5] = ["a", "b", "c", "controller 1", "controller 2"];
+
+impl ClusterSimulation {
+    /// Runs one random step, which may inject a fault, and checks the invariants.
+    pub(crate) fn run_chaos_step(&mut self) -> anyhow::Result<()> {
+        self.now += self.random.below(3) as u64;
+        let actor = ACTORS[self.random.below(ACTORS.len())];
+        match self.random.below(10) {
+            0..=3 => self.choose_action(actor),
+            4..=7 => self.execute_action(actor)?,
+            8 => {
+                let host = HOSTS[self.random.below(3)];
+                self.reload_encryption_file(host);
+                let index = self.random.below(self.store.values.len());
+                self.write_value(index);
+            }
+            _ if self.random.one_in(2) => self.inject_disturbance(),
+            _ => {}
+        }
+
+        self.check_invariants()
+    }
+
+    /// Runs up to 60 orderly rounds, so that later faults also hit clusters that have encryption
+    /// keys and several revisions.
+    pub(crate) fn warm_up(&mut self) -> anyhow::Result<()> {
+        self.store.cipher = (!self.random.one_in(4)).then_some(Cipher::AesCbc);
+        let should_restore = self.random.one_in(4);
+
+        for round in 0..self.random.below(60) {
+            // The restore runbook patches etcd long before the API servers.
+            match round {
+                3 if should_restore => self.restore_backup(HOSTS[0]),
+                10 if should_restore => self.request_redeployment(Component::Etcd),
+                _ => {}
+            }
+            match self.random.below(20) {
+                0 => self.backup = self.store.clone(),
+                1 => self.request_redeployment(Component::Etcd),
+                2..=5 => self.store.reason += 1,
+                _ => {}
+            }
+            self.run_round(round)?;
+        }
+        Ok(())
+    }
+
+    /// Runs one round after fault injection has stopped.
+    pub(crate) fn run_recovery_round(&mut self, round: usize) -> anyhow::Result<()> {
+        // The operator has to notice a missing manifest before the patch that replaces it.
+        self.rounds_with_api += usize::from(self.has_api());
+        if self.rounds_with_api == 40 && self.has_api() {
+            for component in Component::ALL {
+                self.request_redeployment(component);
+            }
+        }
+        self.run_round(round)
+    }
+
+    fn run_round(&mut self, round: usize) -> anyhow::Result<()> {
+        self.now += 5;
+        for actor in ACTORS.iter().cycle().skip(round % 5).take(5) {
+            self.choose_action(actor);
+            self.execute_action(actor)?;
+            self.check_invariants()?;
+        }
+
+        for host in HOSTS {
+            self.reload_encryption_file(host);
+            self.check_invariants()?;
+        }
+        Ok(())
+    }
+
+    /// Makes a host's API server reload its encryption file, if it was started with one.
+    fn reload_encryption_file(&mut self, host: &str) {
+        let Some(machine) = self.machines.get_mut(host).filter(|machine| machine.is_up) else {
+            return;
+        };
+
+        let file = machine.file.clone();
+        if let Some(server) = machine.processes.get_mut(&Component::ApiServer)
+            && !server.loaded_providers.is_empty()
+        {
+            server.loaded_providers = file;
+        }
+    }
+
+    fn inject_disturbance(&mut self) {
+        let host = HOSTS[self.random.below(3)].to_owned();
+        let component = Component::ALL[self.random.below(4)];
+        let kind = self.random.below(16);
+        self.trace(|| format!("disturbance {kind} {host} {component:?}"));
+
+        match kind {
+            0..=3 => self.request_redeployment(component),
+            4 if self.has_api() => {
+                let latest_revision =
+                    self.store.statuses.get(&component).map_or(0, |status| status.value.latest);
+                // Never break revision 1, which is the one that kubeadm started.
+                if latest_revision > 0 {
+                    self.broken_revisions.insert((component, latest_revision + 1));
+                }
+                self.request_redeployment(component);
+            }
+            5 | 6 if self.has_api() => {
+                let ciphers =
+                    [None, Some(Cipher::AesCbc), Some(Cipher::AesCbc), Some(Cipher::AesGcm)];
+                self.store.cipher = ciphers[self.random.below(4)];
+                self.fault_count += 1;
+            }
+            7 if self.has_api() => self.store.reason += 1,
+            8 | 9 => self.crash_process(&host, component),
+            10 => {
+                let now = self.now;
+                if let Some(machine) = self.machines.get_mut(&host) {
+                    machine.is_up = !machine.is_up;
+                    for process in machine.processes.values_mut() {
+                        process.ready = process.ready.max(now + 5);
+                    }
+                    self.fault_count += 1;
+                }
+            }
+            11 => {
+                if let Some(machine) = self.machines.get_mut(&host) {
+                    machine.cordoned = !machine.cordoned;
+                }
+            }
+            12 => self.remove_manifest(&host, component),
+            13 if self.has_api() => self.backup = self.store.clone(),
+            14 if self.random.one_in(2) => self.restore_backup(&host),
+            15 => self.delete_node(&host),
+            _ => {}
+        }
+    }
+
+    fn request_redeployment(&mut self, component: Component) {
+        if self.has_api() {
+            // The fault counter makes each reason unique, even across a restore.
+            self.fault_count += 1;
+            let reason = u32::try_from(self.fault_count).unwrap();
+            self.store.wanted.insert(component, reason);
+        }
+    }
+
+    fn crash_process(&mut self, host: &str, component: Component) {
+        let now = self.now;
+        let processes = self.machines.get_mut(host).map(|machine| &mut machine.processes);
+        if let Some(process) = processes.and_then(|processes| processes.get_mut(&component)) {
+            // Downtime from a crash after a completed restart is not attributed to the operator.
+            process.restarted &= process.ready > now;
+            process.ready = process.ready.max(now + 4);
+            self.fault_count += 1;
+        }
+    }
+
+    fn remove_manifest(&mut self, host: &str, component: Component) {
+        let Some(machine) = self.machines.get_mut(host) else { return };
+        let disk = machine.disks.get_mut(&component).unwrap();
+        if disk.manifest.take().is_some() {
+            disk.removed_at = Some(self.now);
+            machine.processes.remove(&component);
+            self.fault_count += 1;
+        }
+    }
+
+    /// Simulates `cluster-restore.sh` on one host, with etcd and the API server stopped elsewhere.
+    fn restore_backup(&mut self, host: &str) {
+        if self.is_unsupported || !self.machines.get(host).is_some_and(|machine| machine.is_up) {
+            return;
+        }
+
+        // A restore outlasts any request of the operator, so no pending action survives it.
+        self.pending_actions.clear();
+        self.store = self.backup.clone();
+        self.cluster_id += 1;
+        self.fault_count += 1;
+        let id = self.cluster_id * 100;
+        self.members =
+            vec![SimulatedMember { id, host: host.to_owned(), learner: false, started: true }];
+        for name in HOSTS.iter().filter(|name| **name != host) {
+            self.remove_manifest(name, Component::Etcd);
+            self.remove_manifest(name, Component::ApiServer);
+        }
+
+        let now = self.now;
+        let file = self.store.keyring.value.file.clone();
+        let machine = self.machines.get_mut(host).unwrap();
+        machine.data_cluster_id = Some(self.cluster_id);
+        machine.file.clone_from(&file);
+        for (component, disk) in &mut machine.disks {
+            let newest_healthy =
+                disk.directories.iter().rev().find(|(_, directory)| directory.proved);
+            let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
+            disk.manifest = Some(revision);
+            disk.removed_at = None;
+            disk.missing_at = None;
+            let process = SimulatedProcess {
+                revision,
+                ready: now + 5,
+                loaded_providers: file.clone(),
+                restarted: false,
+            };
+            machine.processes.insert(*component, process);
+        }
+
+        for component in Component::ALL {
+            self.store.wanted.insert(component, u32::try_from(self.fault_count).unwrap());
+        }
+    }
+
+    /// Deletes a Node as an administrator would. In half of the cases its host goes down too.
+    fn delete_node(&mut self, host: &str) {
+        if !self.has_api() || self.store.nodes.len() < 3 || self.members.len() < 3 {
+            return;
+        }
+        self.store.nodes.remove(host);
+        self.fault_count += 1;
+        if self.random.one_in(2) {
+            self.machines.get_mut(host).unwrap().is_up = false;
+        }
+    }
+
+    /// Stops injecting faults and repairs the hosts, so that the cluster can converge.
+    pub(crate) fn repair_hosts(&mut self) {
+        self.is_fault_free = true;
+        self.broken_revisions.clear();
+        let now = self.now;
+        let cluster_id = self.cluster_id;
+        for machine in self.machines.values_mut() {
+            machine.is_up = true;
+            machine.cordoned = false;
+            // A process of a broken revision stays down until the operator replaces it.
+            for process in
+                machine.processes.values_mut().filter(|process| process.ready > now + 100)
+            {
+                process.ready = u64::MAX;
+            }
+        }
+
+        for host in HOSTS {
+            if !self.store.nodes.contains(host) {
+                self.rejoin_host(host, cluster_id);
+            }
+        }
+        for host in HOSTS {
+            for component in [Component::Etcd, Component::ApiServer] {
+                self.restore_manifest(host, component);
+            }
+        }
+    }
+
+    /// Restores a manually removed manifest, if the host's member is still in the cluster.
+    fn restore_manifest(&mut self, host: &str, component: Component) {
+        let is_member = self.members.iter().any(|member| member.host == host && member.started);
+        let file = self.store.keyring.value.file.clone();
+        let now = self.now;
+        let cluster_id = self.cluster_id;
+        let machine = self.machines.get_mut(host).unwrap();
+        let disk = machine.disks.get_mut(&component).unwrap();
+        if !is_member || disk.manifest.is_some() || machine.data_cluster_id != Some(cluster_id) {
+            return;
+        }
+
+        let newest_healthy = disk.directories.iter().rev().find(|(_, directory)| directory.proved);
+        let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
+        disk.manifest = Some(revision);
+        disk.removed_at = None;
+        disk.missing_at = None;
+        machine.file.clone_from(&file);
+        let process =
+            SimulatedProcess { revision, ready: now + 5, loaded_providers: file, restarted: false };
+        machine.processes.insert(component, process);
+    }
+
+    /// Wipes a host whose Node was deleted, and joins it again with the current encryption file.
+    fn rejoin_host(&mut self, host: &str, cluster_id: u64) {
+        let file = self.store.keyring.value.file.clone();
+        let revision = 1;
+        let new_process = |loaded_providers| SimulatedProcess {
+            revision,
+            ready: self.now + 5,
+            loaded_providers,
+            restarted: false,
+        };
+        let new_disk = || ComponentFiles { manifest: Some(revision), ..ComponentFiles::default() };
+        let machine = SimulatedHost {
+            is_up: true,
+            cordoned: false,
+            disks: Component::ALL.into_iter().map(|component| (component, new_disk())).collect(),
+            processes: Component::ALL
+                .into_iter()
+                .map(|component| (component, new_process(file.clone())))
+                .collect::<BTreeMap<_, _>>(),
+            file: file.clone(),
+            data_cluster_id: Some(cluster_id),
+        };
+
+        let id = self.members.iter().map(|member| member.id).max().unwrap_or(0) + 1;
+        self.members.retain(|member| member.host != host);
+        self.members.push(SimulatedMember {
+            id,
+            host: host.to_owned(),
+            learner: false,
+            started: true,
+        });
+        self.machines.insert(host.to_owned(), machine);
+        self.store.nodes.insert(host.to_owned());
+    }
+}
