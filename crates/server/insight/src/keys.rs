@@ -1,4 +1,4 @@
-//! Reports from the key index of a member or a snapshot. None of them reads the db.
+//! Reports built from the key index of a member or a snapshot, without reading the database.
 
 use std::collections::BinaryHeap;
 use std::ops::ControlFlow::{Break, Continue};
@@ -10,75 +10,100 @@ use mainstay_types::KeyRange;
 
 use crate::tally::{Tally, row_limit, row_name};
 
-/// Keys of one row that are walked. The sums in the index are cheaper for the rest.
+/// Maximum number of keys visited per row. Beyond that, the index's subtree sums are cheaper.
 const WALKED_KEYS_MAX: usize = 32;
 
-/// Returns `key` and `range_end` of a request for all keys with a prefix.
+/// Returns the `key` and `range_end` that select all keys with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     let start = if prefix.is_empty() { b"\0" } else { prefix };
-    let last = prefix.iter().rposition(|byte| *byte < 0xff);
-    let end = last.map_or_else(|| vec![0], |last| [&prefix[..last], &[prefix[last] + 1]].concat());
+    let last_index = prefix.iter().rposition(|byte| *byte < 0xff);
+    let end = last_index.map_or_else(
+        || vec![0],
+        |last_index| [&prefix[..last_index], &[prefix[last_index] + 1]].concat(),
+    );
     (Bytes::copy_from_slice(start), end.into())
 }
 
-/// Returns the size of the live keys below a prefix, from two paths of the index.
+/// Returns the total size in bytes of the live keys under `prefix`. This visits only two paths
+/// through the index.
 pub fn live_bytes(index: &KeyIndex, prefix: &[u8]) -> u64 {
     let (start, end) = prefix_range(prefix);
     crate::contained(|| index.sizes(&KeyRange::from_wire(start, end)).live_bytes).unwrap_or(0)
 }
 
-/// Returns the sizes below a prefix.
+/// Reports the space used under a prefix, by subdirectory or by key group.
+// RENAME usage=report_usage
 pub fn usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageResponse {
     let mut tally = Tally::new(request.clone());
     let (start, end) = prefix_range(&request.prefix);
-    let mut rest = KeyRange::from_wire(start, end);
+    let mut remaining_range = KeyRange::from_wire(start, end);
+
+    // Each iteration visits keys until it reaches a large row. It then adds the rest of that row
+    // from the subtree sums, and continues after the row.
     loop {
-        let mut row = Vec::new();
-        let mut walked = 0;
-        let mut large = None;
-        index.summaries(&rest, &mut |key, summary| {
-            let (name, is_whole) = tally.row_of(key);
-            if name != row {
-                row.clear();
-                row.extend_from_slice(name);
-                walked = 0;
+        let mut current_row = Vec::new();
+        let mut visited_keys = 0;
+        let mut first_unvisited_key = None;
+        index.summaries(&remaining_range, &mut |key, summary| {
+            let (name, covers_prefix) = tally.row_for_key(key);
+            if name != current_row {
+                current_row.clear();
+                current_row.extend_from_slice(name);
+                visited_keys = 0;
             }
-            walked += 1;
-            if is_whole && walked > WALKED_KEYS_MAX {
-                large = Some(Bytes::copy_from_slice(key));
+            visited_keys += 1;
+            if covers_prefix && visited_keys > WALKED_KEYS_MAX {
+                first_unvisited_key = Some(Bytes::copy_from_slice(key));
                 return Break(());
             }
             tally.add(key, summary.sizes);
             Continue(())
         });
-        let Some(key) = large else { return tally.finish() };
-        // A group may be shorter than the prefix, behind which the caller may read nothing.
-        let end =
-            prefix_range(if row.len() < request.prefix.len() { &request.prefix } else { &row }).1;
+        let Some(key) = first_unvisited_key else { return tally.finish() };
+
+        // A group can be wider than the requested prefix, but the caller may lack permission to
+        // read outside that prefix.
+        let row_prefix: &[u8] =
+            if current_row.len() < request.prefix.len() { &request.prefix } else { &current_row };
+        let (_, end) = prefix_range(row_prefix);
         tally.add(&key, index.sizes(&KeyRange::from_wire(key.clone(), end.clone())));
         if *end == [0] {
             return tally.finish();
         }
-        rest.start = end;
+        remaining_range.start = end;
     }
 }
 
-/// The response to a [`pb::KeysRequest`], while keys are added in their order.
+/// Builds the response to a [`pb::KeysRequest`] from keys that are added in ascending order.
 pub struct KeySelection {
     request: pb::KeysRequest,
-    /// Rank, number, key, live and history bytes, version and revision. The worst is on top.
-    best: BinaryHeap<(i64, u64, Bytes, u64, u64, i64, i64)>,
-    count: u64,
+    /// The best matches so far. The worst of them is at the top of the heap.
+    best_matches: BinaryHeap<RankedKey>,
+    match_count: u64,
+}
+
+/// A matching key, ordered by rank and then by position. Lower is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedKey {
+    rank: i64,
+    /// Position among all matches, which breaks ties in key order.
+    position: u64,
+    key: Bytes,
+    live_bytes: u64,
+    history_bytes: u64,
+    version: i64,
+    mod_revision: i64,
 }
 
 impl KeySelection {
-    /// Begins without keys.
+    /// Creates an empty selection for `request`.
     pub fn new(request: pb::KeysRequest) -> KeySelection {
-        KeySelection { request, best: BinaryHeap::new(), count: 0 }
+        KeySelection { request, best_matches: BinaryHeap::new(), match_count: 0 }
     }
 
-    /// Keeps a key if it matches, and is among the first in the wanted order.
+    /// Keeps a key if it matches the request and ranks within its limit.
     pub fn add(&mut self, key: &[u8], KeySummary { sizes, version, revision }: KeySummary) {
+        // Version 0 marks a deleted key.
         let rank = match (self.request.order(), version) {
             (Order::Deletion, 0) | (Order::Change, _) => -revision,
             (Order::Deletion, _) | (_, 0) => return,
@@ -86,47 +111,51 @@ impl KeySelection {
             (Order::Size, _) => -sizes.live_bytes.cast_signed(),
             (Order::Version, _) => -version,
         };
-        // A search reads all of `part` first, which may be megabytes long.
-        let part = &self.request.contains;
-        if part.len() > key.len() || !part.is_empty() && memchr::memmem::find(key, part).is_none() {
+
+        // Compare lengths first: a search preprocesses the whole needle, which can be megabytes.
+        let needle = &self.request.contains;
+        if needle.len() > key.len()
+            || !needle.is_empty() && memchr::memmem::find(key, needle).is_none()
+        {
             return;
         }
-        self.count += 1;
-        if self.best.len() == row_limit(self.request.limit) {
-            if self.best.peek().is_some_and(|worst| worst.0 <= rank) {
+
+        self.match_count += 1;
+        if self.best_matches.len() == row_limit(self.request.limit) {
+            if self.best_matches.peek().is_some_and(|worst_match| worst_match.rank <= rank) {
                 return;
             }
-            self.best.pop();
+            self.best_matches.pop();
         }
-        let history_bytes = sizes.stored_bytes - sizes.live_bytes;
-        self.best.push((
+        self.best_matches.push(RankedKey {
             rank,
-            self.count,
-            row_name(key),
-            sizes.live_bytes,
-            history_bytes,
+            position: self.match_count,
+            key: row_name(key),
+            live_bytes: sizes.live_bytes,
+            history_bytes: sizes.stored_bytes - sizes.live_bytes,
             version,
-            revision,
-        ));
+            mod_revision: revision,
+        });
     }
 
-    /// Returns the keys in the wanted order.
+    /// Returns the selected keys in the requested order, with the total number of matches.
     pub fn finish(self) -> pb::KeysResponse {
-        let row = |(_, _, key, live_bytes, history_bytes, version, mod_revision)| pb::KeyRow {
-            key,
-            live_bytes,
-            history_bytes,
-            version,
-            mod_revision,
+        let to_row = |entry: RankedKey| pb::KeyRow {
+            key: entry.key,
+            live_bytes: entry.live_bytes,
+            history_bytes: entry.history_bytes,
+            version: entry.version,
+            mod_revision: entry.mod_revision,
         };
         pb::KeysResponse {
-            rows: self.best.into_sorted_vec().into_iter().map(row).collect(),
-            count: self.count,
+            rows: self.best_matches.into_sorted_vec().into_iter().map(to_row).collect(),
+            count: self.match_count,
         }
     }
 }
 
-/// Finds keys below a prefix.
+/// Finds the keys under a prefix that match the request.
+// RENAME keys=find_keys
 pub fn keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
     let mut selection = KeySelection::new(request.clone());
     let (start, end) = prefix_range(&request.prefix);
@@ -137,35 +166,42 @@ pub fn keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
     selection.finish()
 }
 
-/// Lists the revisions of a key that a compaction at `compacted` has left.
+/// Lists the revisions of a key that survive a compaction at `compact_revision`, newest first.
+// RENAME history=list_key_history
 pub fn history(
     index: &KeyIndex,
-    compacted: i64,
+    compact_revision: i64,
     request: &pb::HistoryRequest,
 ) -> pb::HistoryResponse {
-    // The index has older revisions until the compaction has got to the key.
-    let mut is_past = false;
-    let mut kept = index
-        .revisions(&request.key)
-        .take_while(|it| !std::mem::replace(&mut is_past, it.revision <= compacted));
-    let message = |it: KeySummary| pb::KeyRevision {
-        revision: it.revision,
-        bytes: it.sizes.live_bytes,
-        is_deletion: it.version == 0,
+    // The index keeps older revisions until the compaction reaches this key, so stop after the
+    // first revision at or below the compaction point.
+    let mut has_reached_compaction = false;
+    let mut retained_revisions = index.revisions(&request.key).take_while(|summary| {
+        let is_retained = !has_reached_compaction;
+        has_reached_compaction = summary.revision <= compact_revision;
+        is_retained
+    });
+
+    let to_proto = |summary: KeySummary| pb::KeyRevision {
+        revision: summary.revision,
+        bytes: summary.sizes.live_bytes,
+        is_deletion: summary.version == 0,
     };
-    let revisions = kept.by_ref().take(row_limit(request.limit)).map(message).collect();
-    pb::HistoryResponse { revisions, more: kept.next().is_some(), compact_revision: compacted }
+    let revisions =
+        retained_revisions.by_ref().take(row_limit(request.limit)).map(to_proto).collect();
+    pb::HistoryResponse { revisions, more: retained_revisions.next().is_some(), compact_revision }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Reading the text once for each key would take hours.
+    /// Preprocessing the search string once per key would take hours.
     #[test]
-    fn a_search_for_a_long_text_is_quick_among_short_keys() {
-        let contains = vec![b'k'; 2 << 20].into();
-        let mut selection = KeySelection::new(pb::KeysRequest { contains, ..Default::default() });
+    fn key_search_skips_keys_shorter_than_search_string() {
+        let needle = vec![b'k'; 2 << 20].into();
+        let mut selection =
+            KeySelection::new(pb::KeysRequest { contains: needle, ..Default::default() });
         for _ in 0..1_000_000 {
             selection.add(b"k", KeySummary { sizes: Default::default(), version: 1, revision: 2 });
         }

@@ -1,4 +1,4 @@
-//! Counts of leases by their TTL and the group of their keys.
+//! Counts leases by TTL and by the key group of their first key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,46 +10,62 @@ use mainstay_types::limits::INSIGHT_ROWS_MAX;
 
 use crate::tally::{group_of, row_name};
 
-/// The response to a [`pb::LeaseGroupsRequest`], while leases are added.
+/// Builds the response to a [`pb::LeaseGroupsRequest`], one lease at a time.
 #[derive(Default)]
 pub struct LeaseTally {
-    /// Leases and keys by TTL and group. Leases without keys have no group.
-    groups: BTreeMap<(i64, Option<Bytes>), (u64, u64)>,
+    /// Counts by TTL and key group. Leases without keys have no group.
+    groups: BTreeMap<(i64, Option<Bytes>), LeaseGroupCounts>,
+    lease_count: u64,
+}
+
+#[derive(Default)]
+struct LeaseGroupCounts {
     leases: u64,
+    keys: u64,
 }
 
 impl LeaseTally {
-    /// Counts a lease.
+    /// Counts a lease with its TTL in seconds and its attached keys.
     pub fn add<'k>(&mut self, ttl: i64, mut keys: impl Iterator<Item = &'k Bytes>) {
         let group = keys.next().map(|key| row_name(group_of(key)));
-        let keys = keys.count() as u64 + u64::from(group.is_some());
-        self.leases += 1;
-        let mut name = (ttl, group);
-        if self.groups.len() >= INSIGHT_ROWS_MAX && !self.groups.contains_key(&name) {
-            // One row takes the further leases with keys, and one those without.
-            name = (0, name.1.map(|_| Bytes::new()));
+        let has_keys = group.is_some();
+        let key_count = keys.count() as u64 + u64::from(has_keys);
+        self.lease_count += 1;
+
+        let mut row_key = (ttl, group);
+        if self.groups.len() >= INSIGHT_ROWS_MAX && !self.groups.contains_key(&row_key) {
+            // The table is full. Use one overflow row for leases with keys and one for the rest.
+            row_key = (0, has_keys.then(Bytes::new));
         }
-        let sums = self.groups.entry(name).or_default();
-        *sums = (sums.0 + 1, sums.1 + keys);
+
+        let counts = self.groups.entry(row_key).or_default();
+        counts.leases += 1;
+        counts.keys += key_count;
     }
 
-    /// Returns the largest groups first.
+    /// Returns the groups, sorted by descending number of leases.
     pub fn finish(self) -> pb::LeaseGroupsResponse {
-        let group = |((ttl, prefix), (leases, keys)): ((i64, Option<Bytes>), _)| pb::LeaseGroup {
-            ttl,
-            prefix: prefix.unwrap_or_default(),
-            leases,
-            keys,
-        };
-        let mut groups: Vec<_> = self.groups.into_iter().map(group).collect();
+        let mut groups: Vec<_> = self
+            .groups
+            .into_iter()
+            .map(|((ttl, prefix), counts)| pb::LeaseGroup {
+                ttl,
+                prefix: prefix.unwrap_or_default(),
+                leases: counts.leases,
+                keys: counts.keys,
+            })
+            .collect();
         groups.sort_by_key(|group| Reverse(group.leases));
-        pb::LeaseGroupsResponse { groups, leases: self.leases }
+        pb::LeaseGroupsResponse { groups, leases: self.lease_count }
     }
 }
 
 /// Counts all leases of a member or a snapshot.
+// RENAME lease_groups=report_lease_groups
 pub fn lease_groups(table: &LeaseTable) -> pb::LeaseGroupsResponse {
     let mut tally = LeaseTally::default();
-    table.leases().for_each(|lease| tally.add(lease.ttl, table.keys(lease.id)));
+    for lease in table.leases() {
+        tally.add(lease.ttl, table.keys(lease.id));
+    }
     tally.finish()
 }

@@ -1,12 +1,19 @@
-//! What a member counts about its clients, and reports about its keys (docs/design/insight.md).
+//! Statistics about a member's clients and keys (`docs/design/insight.md`).
 //!
-//! Threads that serve requests write to [`Insight`], and never wait for it. One thread moves their
-//! counts into the past once per second. Nothing here is replicated, and no decision of raft or
-//! apply reads it.
+//! Request threads record their requests in [`Insight`] without ever blocking on it. Once per
+//! second, a background thread moves their counts into [`Past`]. The crate also builds reports from
+//! the key index, and holds the settings that can change at runtime.
+//!
+//! Nothing here is replicated, so neither Raft nor the applier may depend on it. The crate does not
+//! decode values and must not know Kubernetes types.
+//!
+//! Start reading at [`Insight::count`] for traffic, and at [`usage`] for key reports.
+//!
+//! All timestamps are in milliseconds since the Unix epoch.
 
+mod activity;
 mod keys;
 mod leases;
-mod past;
 mod period;
 mod settings;
 mod tally;
@@ -25,35 +32,36 @@ use mainstay_types::limits::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
+pub use activity::Past;
 pub use keys::{KeySelection, history, keys, live_bytes, prefix_range, usage};
 pub use leases::{LeaseTally, lease_groups};
-pub use past::Past;
 pub use period::{LATENCY_BUCKETS, add_counts, bucket_of, merge, percentile, weight};
 pub use settings::{Settings, SettingsError};
 pub use tally::{Tally, group_of};
 pub use trace::{Attribute, Trace, TraceParent};
 pub use traffic::Request;
 
-use traffic::Stripe;
+use traffic::TrafficStripe;
 
-/// The name of all clients beyond [`INSIGHT_CLIENTS_MAX`].
+/// The name shared by all clients in excess of [`INSIGHT_CLIENTS_MAX`].
 const OTHER_CLIENTS: &str = "(others)";
-/// Time for which a report waits for the thread that closes periods.
-const PAST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a report waits for the lock on the activity history.
+const HISTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Counts, events and settings of one member.
+/// Collects the request statistics and events of one member, and holds its runtime settings.
+// RENAME Insight=InsightCollector
 pub struct Insight {
-    /// Settings that change without a restart.
+    /// Settings that can be changed without a restart.
     pub settings: Settings,
-    /// Takes the traces of sampled calls. The function must not block.
+    /// Receives the traces of sampled calls. The function must not block.
     pub tracer: OnceLock<Box<dyn Fn(Trace) + Send + Sync>>,
     /// Records the member's events.
     pub events: Events,
     counts_requests: bool,
-    stripes: [Mutex<Stripe>; INSIGHT_STRIPES],
+    stripes: [Mutex<TrafficStripe>; INSIGHT_STRIPES],
     clients: Mutex<BTreeSet<Arc<str>>>,
     other_clients: Arc<str>,
-    past: Mutex<Past>,
+    history: Mutex<Past>,
 }
 
 impl Default for Insight {
@@ -69,10 +77,10 @@ impl std::fmt::Debug for Insight {
 }
 
 impl Insight {
-    /// `counts_requests` is `--insight`.
+    /// Creates an empty collector. `counts_requests` is the value of the `--insight` flag.
     pub fn new(mut settings: Settings, counts_requests: bool) -> Insight {
-        let (sender, waiting) = sync_channel(INSIGHT_EVENTS_WAITING_MAX);
-        // If the queue is full, the event is only in the log.
+        let (sender, receiver) = sync_channel(INSIGHT_EVENTS_WAITING_MAX);
+        // If the queue is full, the event is dropped here but still appears in the log.
         let events = Events::new(move |event| drop(sender.try_send(event_to_proto(event))));
         settings.events = events.clone();
 
@@ -84,7 +92,7 @@ impl Insight {
             clients: Mutex::default(),
             other_clients: OTHER_CLIENTS.into(),
             events,
-            past: Mutex::new(Past::new(waiting, now())),
+            history: Mutex::new(Past::new(receiver, now())),
         }
     }
 
@@ -93,11 +101,14 @@ impl Insight {
         self.counts_requests
     }
 
-    /// Returns the shared name of a client, or `None` while another thread has the list.
+    /// Returns the interned name of a client, which consists of its user and host. Returns `None`
+    /// instead of blocking if another thread holds the client list.
+    // RENAME client=intern_client
     pub fn client(&self, user: &str, address: &str) -> Option<Arc<str>> {
         let host = address.rsplit_once(':').map_or("local", |(host, _)| host);
         let user = &user[..user.floor_char_boundary(INSIGHT_NAME_BYTES_MAX / 4)];
         let name = format!("{user} {host}");
+
         let mut clients = self.clients.try_lock()?;
         if !clients.contains(name.trim_start()) && clients.len() < INSIGHT_CLIENTS_MAX {
             clients.insert(name.trim_start().into());
@@ -105,42 +116,54 @@ impl Insight {
         Some(Arc::clone(clients.get(name.trim_start()).unwrap_or(&self.other_clients)))
     }
 
-    /// Returns the name for a client that [`Insight::client`] has not named.
+    /// Returns the fallback name to use when [`Insight::client`] returns `None`.
     pub fn other_clients(&self) -> &Arc<str> {
         &self.other_clients
     }
 
-    /// Counts a request that has ended. `shard` spreads the threads over the tables.
+    /// Counts a completed request, unless all tables are locked. `shard` selects the table to try
+    /// first, which keeps threads from contending.
+    // RENAME count=record_request
     pub fn count(&self, shard: usize, request: &Request<'_>) {
-        self.free_stripe(shard).into_iter().for_each(|mut stripe| stripe.count(request));
-    }
-
-    /// Keeps a slow request, if it is among the slowest of its second.
-    pub fn add_slow(&self, shard: usize, slow: pb::SlowRequest) {
-        if let Some(mut stripe) = self.free_stripe(shard) {
-            stripe.add_slow(slow);
+        if let Some(mut stripe) = self.try_lock_stripe(shard) {
+            stripe.record_request(request);
         }
     }
 
-    /// Returns the first stripe that no thread holds. The holder may stall for minutes.
-    fn free_stripe(&self, shard: usize) -> Option<MutexGuard<'_, Stripe>> {
-        (0..INSIGHT_STRIPES).find_map(|n| self.stripes[(shard + n) % INSIGHT_STRIPES].try_lock())
+    /// Records a slow request if it is among the slowest of the current second.
+    // RENAME add_slow=record_slow_request
+    pub fn add_slow(&self, shard: usize, request: pb::SlowRequest) {
+        if let Some(mut stripe) = self.try_lock_stripe(shard) {
+            stripe.record_slow_request(request);
+        }
     }
 
-    /// Returns the past with everything counted so far, or `None` if another thread keeps it.
+    /// Locks the first available stripe. Never waits, because a lock holder may stall for minutes.
+    fn try_lock_stripe(&self, shard: usize) -> Option<MutexGuard<'_, TrafficStripe>> {
+        (0..INSIGHT_STRIPES)
+            .find_map(|offset| self.stripes[(shard + offset) % INSIGHT_STRIPES].try_lock())
+    }
+
+    /// Locks the activity history and moves the pending counts into it. Returns `None` if the lock
+    /// is not available within two seconds.
+    // RENAME past=lock_history
     pub fn past(&self) -> Option<MutexGuard<'_, Past>> {
-        let mut past = self.past.try_lock_for(PAST_TIMEOUT)?;
-        let stripes = self
-            .stripes
-            .iter()
-            .filter_map(|it| it.try_lock().map(|mut it| std::mem::take(&mut *it)));
-        past.take_in(stripes);
-        if let Some(mut clients) =
-            self.clients.try_lock().filter(|it| it.len() > INSIGHT_CLIENTS_MAX / 2)
+        let mut history = self.history.try_lock_for(HISTORY_LOCK_TIMEOUT)?;
+
+        // A stripe that is locked right now is collected by a later call.
+        let stripes = self.stripes.iter().filter_map(|stripe| {
+            let mut guard = stripe.try_lock()?;
+            Some(std::mem::take(&mut *guard))
+        });
+        history.collect_pending(stripes);
+
+        // Once the client list is half full, drop the names that are no longer referenced.
+        if let Some(mut clients) = self.clients.try_lock()
+            && clients.len() > INSIGHT_CLIENTS_MAX / 2
         {
             clients.retain(|name| Arc::strong_count(name) > 1);
         }
-        Some(past)
+        Some(history)
     }
 }
 
@@ -156,18 +179,21 @@ fn event_to_proto(event: ClusterEvent) -> pb::Event {
     }
 }
 
-/// Runs work of insight, which must not end the member. Returns `None` after a panic.
+/// Runs `work`, and returns `None` if it panics. A bug in the statistics must not crash the member.
+// RENAME contained=contain_panic
 pub fn contained<T>(work: impl FnOnce() -> T) -> Option<T> {
     let result = mainstay_env_os::contain("insight", work);
     result.inspect_err(|error| tracing::warn!(%error, "insight has failed")).ok()
 }
 
-/// Returns the milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
+// RENAME now=unix_now_ms
 pub fn now() -> i64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64)
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as i64)
 }
 
-/// Returns the part of a key that traffic and slow requests keep.
+/// Truncates a key to the length stored in traffic rows and slow requests.
+// RENAME short_name=truncate_key
 pub fn short_name(key: &[u8]) -> &[u8] {
     &key[..key.len().min(INSIGHT_NAME_BYTES_MAX)]
 }

@@ -1,4 +1,4 @@
-//! Arithmetic on periods, which the member and its tools share.
+//! Arithmetic on periods of statistics, shared by the member and the diagnostic tools.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,81 +6,94 @@ use std::collections::BTreeMap;
 use mainstay_proto::Message as _;
 use mainstay_proto::mainstaypb as pb;
 
-/// Number of buckets of durations. The last one has all that are longer than four seconds.
+/// Number of latency histogram buckets. The last one holds everything above about four seconds.
 pub const LATENCY_BUCKETS: usize = 16;
-/// End of the first bucket. Each further one ends at twice the one before.
+/// Upper bound of the first bucket. The bound doubles with each further bucket.
 const FIRST_BUCKET_MICROS: u64 = 250;
-/// Bytes that weigh as much as one request.
+/// Number of transferred bytes that count as much as one request when rows are ranked.
 const BYTES_PER_REQUEST: u64 = 4096;
 
-/// Returns the bucket of a duration.
+/// Returns the index of the histogram bucket for a latency in microseconds.
+// RENAME bucket_of=latency_bucket_index
 pub fn bucket_of(micros: u64) -> usize {
     let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_BUCKET_MICROS).leading_zeros();
     (doublings as usize).min(LATENCY_BUCKETS - 1)
 }
 
-/// Returns the microseconds within which this share of the durations lies, or `None` without any.
-pub fn percentile(buckets: &[u64], share: f64) -> Option<u64> {
-    let mut left = buckets.iter().map(|count| *count as f64).sum::<f64>() * share;
-    buckets.iter().take(LATENCY_BUCKETS).enumerate().find_map(|(at, count)| {
+/// Estimates the latency at `quantile` (0.0 to 1.0) in microseconds, interpolating linearly within
+/// a bucket. Returns `None` if the histogram is empty.
+pub fn percentile(buckets: &[u64], quantile: f64) -> Option<u64> {
+    let mut remaining_samples = buckets.iter().map(|count| *count as f64).sum::<f64>() * quantile;
+    for (index, count) in buckets.iter().take(LATENCY_BUCKETS).enumerate() {
         let count = *count as f64;
-        let end = (FIRST_BUCKET_MICROS << at) as f64;
-        let start = if at == 0 { 0.0 } else { end / 2.0 };
-        left -= count;
-        (left <= 0.0 && count > 0.0).then(|| (end + (end - start) * left / count) as u64)
-    })
+        let upper_bound = (FIRST_BUCKET_MICROS << index) as f64;
+        let lower_bound = if index == 0 { 0.0 } else { upper_bound / 2.0 };
+
+        remaining_samples -= count;
+        if remaining_samples <= 0.0 && count > 0.0 {
+            return Some(
+                (upper_bound + (upper_bound - lower_bound) * remaining_samples / count) as u64,
+            );
+        }
+    }
+    None
 }
 
-/// Returns how much a row matters when rows are dropped.
+/// Returns the weight of a traffic row. The lightest rows are dropped first when space runs out.
+// RENAME weight=traffic_weight
 pub fn weight(requests: u64, bytes: u64) -> u64 {
     requests + bytes / BYTES_PER_REQUEST
 }
 
-fn add_buckets(sum: &mut Vec<u64>, more: &[u64]) {
-    sum.resize(sum.len().max(more.len()), 0);
-    sum.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
+fn add_buckets(sum: &mut Vec<u64>, addend: &[u64]) {
+    sum.resize(sum.len().max(addend.len()), 0);
+    for (total, count) in sum.iter_mut().zip(addend) {
+        *total += count;
+    }
 }
 
-/// Adds `more` to `sum`.
-pub fn add_counts(sum: &mut pb::Counts, more: Option<&pb::Counts>) {
-    let Some(more) = more else { return };
-    sum.requests += more.requests;
-    sum.errors += more.errors;
-    sum.conflicts += more.conflicts;
-    sum.request_bytes += more.request_bytes;
-    sum.response_bytes += more.response_bytes;
-    sum.micros += more.micros;
-    add_buckets(&mut sum.latency, &more.latency);
+/// Adds the counters and latency histogram of `addend`, if present, to `sum`.
+pub fn add_counts(sum: &mut pb::Counts, addend: Option<&pb::Counts>) {
+    let Some(addend) = addend else { return };
+    sum.requests += addend.requests;
+    sum.errors += addend.errors;
+    sum.conflicts += addend.conflicts;
+    sum.request_bytes += addend.request_bytes;
+    sum.response_bytes += addend.response_bytes;
+    sum.micros += addend.micros;
+    add_buckets(&mut sum.latency, &addend.latency);
 }
 
-/// Returns one period for several, which must be oldest first.
+/// Merges consecutive periods into one. They must be ordered oldest first.
+// RENAME merge=merge_periods
 pub fn merge(periods: impl IntoIterator<Item = pb::Period>) -> pb::Period {
     let mut sum = pb::Period::default();
-    for mut next in periods {
-        add_counts(sum.reads.get_or_insert_default(), next.reads.as_ref());
-        add_counts(sum.writes.get_or_insert_default(), next.writes.as_ref());
-        add_buckets(&mut sum.syncs, &next.syncs);
-        sum.groups.append(&mut next.groups);
-        sum.keys.append(&mut next.keys);
+    for mut period in periods {
+        add_counts(sum.reads.get_or_insert_default(), period.reads.as_ref());
+        add_counts(sum.writes.get_or_insert_default(), period.writes.as_ref());
+        add_buckets(&mut sum.syncs, &period.syncs);
+        sum.groups.append(&mut period.groups);
+        sum.keys.append(&mut period.keys);
+
         sum = pb::Period {
-            start: if sum.start == 0 { next.start } else { sum.start },
-            resident_bytes: sum.resident_bytes.max(next.resident_bytes),
-            cpu_micros: sum.cpu_micros + next.cpu_micros,
-            throttled_micros: sum.throttled_micros + next.throttled_micros,
-            sizes: if next.sizes.is_empty() { sum.sizes } else { next.sizes },
+            start: if sum.start == 0 { period.start } else { sum.start },
+            resident_bytes: sum.resident_bytes.max(period.resident_bytes),
+            cpu_micros: sum.cpu_micros + period.cpu_micros,
+            throttled_micros: sum.throttled_micros + period.throttled_micros,
+            sizes: if period.sizes.is_empty() { sum.sizes } else { period.sizes },
             syncs: sum.syncs,
             reads: sum.reads,
             writes: sum.writes,
             groups: sum.groups,
             keys: sum.keys,
-            ..next
+            ..period
         };
     }
-    pb::Period { groups: combine(sum.groups), keys: combine(sum.keys), ..sum }
+    pb::Period { groups: combine_rows(sum.groups), keys: combine_rows(sum.keys), ..sum }
 }
 
-/// Adds up equal rows, and returns the heaviest first.
-fn combine(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
+/// Sums the rows that have the same name, operation and client. Returns the heaviest first.
+fn combine_rows(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
     let mut sums = BTreeMap::<_, pb::Counts>::new();
     for row in rows {
         add_counts(
@@ -88,39 +101,50 @@ fn combine(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
             row.counts.as_ref(),
         );
     }
+
     let mut sums = Vec::from_iter(sums);
-    sums.sort_by_key(|(_, it)| Reverse(weight(it.requests, it.request_bytes + it.response_bytes)));
-    let row = |((name, operation, client), counts)| pb::TrafficRow {
+    sums.sort_by_key(|(_, counts)| {
+        Reverse(weight(counts.requests, counts.request_bytes + counts.response_bytes))
+    });
+    let to_row = |((name, operation, client), counts)| pb::TrafficRow {
         client,
         operation,
         name,
         counts: Some(counts),
     };
-    sums.into_iter().map(row).collect()
+    sums.into_iter().map(to_row).collect()
 }
 
-/// Drops the lightest rows of a merged period, until it fits into `bytes`.
-pub(crate) fn trim(period: &mut pb::Period, bytes: usize) {
-    keep(&mut period.sizes, bytes / 8);
-    keep(&mut period.keys, bytes * 3 / 8);
-    // A crowd of light clients still shows in the row of its group.
-    let mut light = keep(&mut period.groups, bytes * 3 / 8);
-    light.iter_mut().for_each(|row| row.client.clear());
-    let mut light = combine(light);
-    keep(&mut light, bytes / 8);
-    period.groups.append(&mut light);
+/// Drops the lightest rows of a merged period until the rest fit into `max_bytes`.
+pub(crate) fn trim_period(period: &mut pb::Period, max_bytes: usize) {
+    split_off_excess(&mut period.sizes, max_bytes / 8);
+    split_off_excess(&mut period.keys, max_bytes * 3 / 8);
+
+    // Merge the dropped rows across clients, so that many light clients still show up in total.
+    let mut light_rows = split_off_excess(&mut period.groups, max_bytes * 3 / 8);
+    for row in &mut light_rows {
+        row.client.clear();
+    }
+    let mut group_totals = combine_rows(light_rows);
+    split_off_excess(&mut group_totals, max_bytes / 8);
+    period.groups.append(&mut group_totals);
 }
 
-/// Keeps the first rows that fit into `bytes`, and returns the others.
-fn keep<M: mainstay_proto::Message>(rows: &mut Vec<M>, mut bytes: usize) -> Vec<M> {
-    let fits =
-        |row: &&M| bytes.checked_sub(row.encoded_len() + 4).map(|left| bytes = left).is_some();
-    let kept = rows.iter().take_while(fits).count();
-    rows.split_off(kept)
+/// Keeps the leading rows that fit into `max_bytes`, and returns the rest.
+fn split_off_excess<M: mainstay_proto::Message>(rows: &mut Vec<M>, max_bytes: usize) -> Vec<M> {
+    let mut total_bytes = 0;
+    for (index, row) in rows.iter().enumerate() {
+        // Allow four bytes for the field tag and the length prefix.
+        total_bytes += row.encoded_len() + 4;
+        if total_bytes > max_bytes {
+            return rows.split_off(index);
+        }
+    }
+    Vec::new()
 }
 
-/// Returns the bytes of a period that [`trim`] has fitted into `bytes`.
-pub(crate) fn encode(mut period: pb::Period, bytes: usize) -> Box<[u8]> {
-    trim(&mut period, bytes);
+/// Trims a period to `max_bytes` and encodes it as protobuf.
+pub(crate) fn encode_period(mut period: pb::Period, max_bytes: usize) -> Box<[u8]> {
+    trim_period(&mut period, max_bytes);
     period.encode_to_vec().into()
 }

@@ -1,4 +1,4 @@
-//! Settings that change without a restart. Each has the name and the syntax of its flag.
+//! Settings that can be changed without a restart. Each has the name and syntax of its flag.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,190 +16,216 @@ const SLOW_CALL: &str = "warning-unary-request-duration";
 const SAMPLING_RATE: &str = "distributed-tracing-sampling-rate";
 const PREFIX_QUOTA: &str = "prefix-quota";
 
-/// Why a change of settings is refused.
+/// The reason why a settings change was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant says what it is")]
+#[expect(missing_docs, reason = "the error message describes each variant")]
 pub enum SettingsError {
     #[error(
         "{0:?} cannot change without a restart; {LOG_LEVEL}, {SLOW_CALL}, {SAMPLING_RATE} and {PREFIX_QUOTA} can"
     )]
+    // RENAME Name=UnknownName
     Name(String),
     #[error("{name} must be {form}")]
+    // RENAME Value=InvalidValue
     Value { name: &'static str, form: &'static str },
 }
 
-enum Value {
+enum SettingValue {
     LogLevel(LevelFilter),
     SlowCallMicros(u64),
     SamplingRate(u64),
     PrefixQuotas(Vec<PrefixQuota>),
 }
 
-fn parse(name: &str, text: &str) -> Result<Value, SettingsError> {
-    let (name, form, value) = match name {
-        LOG_LEVEL => (
-            LOG_LEVEL,
-            "debug, info, warn, error, panic or fatal",
-            mainstay_logging::level_named(text).map(Value::LogLevel),
-        ),
-        SLOW_CALL => {
-            let nanos = number::parse_duration(text).ok().filter(|nanos| *nanos > 0);
-            (
-                SLOW_CALL,
-                "a duration such as 300ms",
-                nanos.map(|it| Value::SlowCallMicros(it.cast_unsigned() / 1000)),
-            )
-        }
-        SAMPLING_RATE => (
-            SAMPLING_RATE,
-            "between 0 and 1000000",
-            text.parse().ok().filter(|it| *it <= 1_000_000).map(Value::SamplingRate),
-        ),
-        PREFIX_QUOTA => (
-            PREFIX_QUOTA,
-            PrefixQuota::FORM,
-            PrefixQuota::parse_list(text).map(Value::PrefixQuotas),
-        ),
-        other => return Err(SettingsError::Name(other.chars().take(100).collect())),
-    };
-    value.ok_or(SettingsError::Value { name, form })
+fn parse_setting(name: &str, text: &str) -> Result<SettingValue, SettingsError> {
+    let invalid_value = |name, form| SettingsError::Value { name, form };
+    match name {
+        LOG_LEVEL => mainstay_logging::level_named(text)
+            .map(SettingValue::LogLevel)
+            .ok_or(invalid_value(LOG_LEVEL, "debug, info, warn, error, panic or fatal")),
+        SLOW_CALL => number::parse_duration(text)
+            .ok()
+            .filter(|nanos| *nanos > 0)
+            .map(|nanos| SettingValue::SlowCallMicros(nanos.cast_unsigned() / 1000))
+            .ok_or(invalid_value(SLOW_CALL, "a duration such as 300ms")),
+        SAMPLING_RATE => text
+            .parse()
+            .ok()
+            .filter(|rate| *rate <= 1_000_000)
+            .map(SettingValue::SamplingRate)
+            .ok_or(invalid_value(SAMPLING_RATE, "between 0 and 1000000")),
+        PREFIX_QUOTA => PrefixQuota::parse_list(text)
+            .map(SettingValue::PrefixQuotas)
+            .ok_or(invalid_value(PREFIX_QUOTA, PrefixQuota::FORM)),
+        _ => Err(SettingsError::Name(name.chars().take(100).collect())),
+    }
 }
 
-/// The settings. Threads that serve requests read them without a lock.
+/// The settings that can change at runtime. Request threads read them without locking.
+// RENAME Settings=DynamicSettings
 pub struct Settings {
     slow_call_micros: AtomicU64,
     sampling_rate: AtomicU64,
     prefix_quotas: ArcSwap<Vec<PrefixQuota>>,
-    texts: ArcSwap<Vec<pb::Setting>>,
-    /// Keeps values and texts alike while two threads change them.
-    changing: Mutex<()>,
+    /// The same settings in text form, as reported to clients.
+    entries: ArcSwap<Vec<pb::Setting>>,
+    /// Serializes updates, so that the parsed values and `entries` stay consistent.
+    update_lock: Mutex<()>,
     pub(crate) events: Events,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings::at_start(["info", "300ms", "0", ""])
+        Settings::from_flag_values(["info", "300ms", "0", ""])
     }
 }
 
 impl Settings {
-    /// Takes the values of the flags.
+    /// Initializes the settings from the member's startup configuration.
     pub fn new(config: &Config) -> Settings {
         let slow_call = number::format_std_duration(config.warning_unary_request_duration);
-        let rate = config.tracing.as_ref().map_or(0, |it| it.sampling_rate).to_string();
-        Settings::at_start([&config.log.level, &slow_call, &rate, &config.prefix_quota])
+        let rate = config.tracing.as_ref().map_or(0, |tracing| tracing.sampling_rate).to_string();
+        Settings::from_flag_values([&config.log.level, &slow_call, &rate, &config.prefix_quota])
     }
 
-    fn at_start(values: [&str; 4]) -> Settings {
+    fn from_flag_values(values: [&str; 4]) -> Settings {
         let settings = Settings {
             slow_call_micros: AtomicU64::default(),
             sampling_rate: AtomicU64::default(),
             prefix_quotas: ArcSwap::default(),
-            texts: ArcSwap::default(),
-            changing: Mutex::default(),
+            entries: ArcSwap::default(),
+            update_lock: Mutex::default(),
             events: Events::default(),
         };
-        let mut texts = Vec::new();
+
+        let mut entries = Vec::new();
         for (name, value) in
             [LOG_LEVEL, SLOW_CALL, SAMPLING_RATE, PREFIX_QUOTA].into_iter().zip(values)
         {
-            // The logger has its level already, and the configuration was checked.
-            parse(name, value)
-                .into_iter()
-                .filter(|_| name != LOG_LEVEL)
-                .for_each(|it| settings.apply(it));
-            let (name, value, value_at_start) =
-                (name.to_owned(), value.to_owned(), value.to_owned());
-            texts.push(pb::Setting { name, value, value_at_start, until: 0 });
+            // The logger already has its level, and the configuration has been validated.
+            if name != LOG_LEVEL
+                && let Ok(parsed_value) = parse_setting(name, value)
+            {
+                settings.apply(parsed_value);
+            }
+            entries.push(pb::Setting {
+                name: name.to_owned(),
+                value: value.to_owned(),
+                value_at_start: value.to_owned(),
+                until: 0,
+            });
         }
-        settings.texts.store(Arc::new(texts));
+        settings.entries.store(Arc::new(entries));
         settings
     }
 
     /// Returns the duration above which a unary call is logged.
+    // RENAME slow_call=slow_call_threshold
     pub fn slow_call(&self) -> Duration {
         Duration::from_micros(self.slow_call_micros.load(Ordering::Relaxed))
     }
 
-    /// Returns how many of a million calls without a parent are traced.
+    /// Returns how many calls per million are traced, among those without a parent span.
     pub fn sampling_rate(&self) -> u64 {
         self.sampling_rate.load(Ordering::Relaxed)
     }
 
-    /// Returns the quotas of prefixes.
+    /// Returns the current per-prefix storage quotas.
     pub fn prefix_quotas(&self) -> Guard<Arc<Vec<PrefixQuota>>> {
         self.prefix_quotas.load()
     }
 
-    /// Returns all settings as texts.
+    /// Returns all settings in text form, with their startup values and expiry times.
     pub fn list(&self) -> Vec<pb::Setting> {
-        self.texts.load().to_vec()
+        self.entries.load().to_vec()
     }
 
-    /// Makes all changes of a request.
+    /// Applies all changes in `request`. Temporary changes expire relative to `now_ms`.
     ///
     /// # Errors
-    /// A name or a value is wrong. Nothing has changed then.
+    /// Fails without changing anything if any name is unknown or any value is invalid.
     pub fn change(
         &self,
         request: &pb::ChangeSettingsRequest,
-        now: i64,
+        now_ms: i64,
     ) -> Result<(), SettingsError> {
-        let until =
-            if request.millis == 0 { 0 } else { now.saturating_add_unsigned(request.millis) };
-        let mut texts = self.list();
+        let expires_at_ms =
+            if request.millis == 0 { 0 } else { now_ms.saturating_add_unsigned(request.millis) };
+
+        // Validate every change on a copy before applying any of them.
+        let mut entries = self.list();
         let resets = request.reset.iter().map(|name| (name, None));
-        for (name, value) in request.set.iter().map(|it| (&it.name, Some(&it.value))).chain(resets)
+        for (name, value) in
+            request.set.iter().map(|entry| (&entry.name, Some(&entry.value))).chain(resets)
         {
-            let Some(setting) = texts.iter_mut().find(|it| it.name == *name) else {
-                return parse(name, "").map(drop);
+            let Some(setting) = entries.iter_mut().find(|entry| entry.name == *name) else {
+                // The name is unknown, and the parser returns the error for that.
+                return parse_setting(name, "").map(drop);
             };
             setting.value = value.unwrap_or(&setting.value_at_start).clone();
-            setting.until = value.map_or(0, |_| until);
-            parse(name, &setting.value)?;
+            setting.until = value.map_or(0, |_| expires_at_ms);
+            parse_setting(name, &setting.value)?;
         }
-        let is_named = |it: &pb::Setting| {
-            request.reset.contains(&it.name) || request.set.iter().any(|set| set.name == it.name)
+
+        let is_requested = |entry: &pb::Setting| {
+            request.reset.contains(&entry.name)
+                || request.set.iter().any(|change| change.name == entry.name)
         };
-        texts.into_iter().filter(is_named).for_each(|it| self.replace(it, |_| true));
+        for entry in entries.into_iter().filter(is_requested) {
+            self.replace_if(entry, |_| true);
+        }
         Ok(())
     }
 
-    /// Ends the values whose time is over.
-    pub fn expire(&self, now: i64) {
-        for old in self.list().into_iter().filter(|it| (1..=now).contains(&it.until)) {
-            let new = pb::Setting { value: old.value_at_start.clone(), until: 0, ..old.clone() };
-            self.replace(new, |present| *present == old);
+    /// Resets the temporary settings that have expired by `now_ms` to their startup values.
+    pub fn expire(&self, now_ms: i64) {
+        for old_setting in
+            self.list().into_iter().filter(|entry| (1..=now_ms).contains(&entry.until))
+        {
+            let new_setting = pb::Setting {
+                value: old_setting.value_at_start.clone(),
+                until: 0,
+                ..old_setting.clone()
+            };
+            self.replace_if(new_setting, |current_setting| *current_setting == old_setting);
         }
     }
 
-    fn replace(&self, new: pb::Setting, is_due: impl Fn(&pb::Setting) -> bool) {
+    fn replace_if(&self, new_setting: pb::Setting, predicate: impl Fn(&pb::Setting) -> bool) {
         {
-            let (_changing, mut texts) = (self.changing.lock(), self.list());
-            let Some(setting) = texts.iter_mut().find(|it| it.name == new.name && is_due(it))
+            let _update_guard = self.update_lock.lock();
+            let mut entries = self.list();
+            let Some(setting) =
+                entries.iter_mut().find(|entry| entry.name == new_setting.name && predicate(entry))
             else {
                 return;
             };
-            parse(&new.name, &new.value).into_iter().for_each(|value| self.apply(value));
-            setting.clone_from(&new);
-            self.texts.store(Arc::new(texts));
+
+            if let Ok(value) = parse_setting(&new_setting.name, &new_setting.value) {
+                self.apply(value);
+            }
+            setting.clone_from(&new_setting);
+            self.entries.store(Arc::new(entries));
         }
+
         mainstay_events::emit!(
             self.events,
             Setting,
             warn,
-            name = new.name,
-            value = new.value,
+            name = new_setting.name,
+            value = new_setting.value,
             "changed a setting"
         );
     }
 
-    fn apply(&self, value: Value) {
+    fn apply(&self, value: SettingValue) {
         match value {
-            Value::LogLevel(level) => mainstay_logging::set_level(level),
-            Value::SlowCallMicros(micros) => self.slow_call_micros.store(micros, Ordering::Relaxed),
-            Value::SamplingRate(rate) => self.sampling_rate.store(rate, Ordering::Relaxed),
-            Value::PrefixQuotas(quotas) => self.prefix_quotas.store(Arc::new(quotas)),
+            SettingValue::LogLevel(level) => mainstay_logging::set_level(level),
+            SettingValue::SlowCallMicros(micros) => {
+                self.slow_call_micros.store(micros, Ordering::Relaxed)
+            }
+            SettingValue::SamplingRate(rate) => self.sampling_rate.store(rate, Ordering::Relaxed),
+            SettingValue::PrefixQuotas(quotas) => self.prefix_quotas.store(Arc::new(quotas)),
         }
     }
 }

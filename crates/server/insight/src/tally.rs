@@ -1,4 +1,4 @@
-//! Sums of sizes by prefix, of which only the largest are kept.
+//! Sums key sizes by prefix, keeping only the largest prefixes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,113 +8,131 @@ use mainstay_mvcc::Sizes;
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{INSIGHT_KEY_BYTES_MAX, INSIGHT_ROWS_MAX};
 
-/// Returns the group of a key: its first two directories, or three if the second has a dot, as
-/// the API group of a custom resource has. A key with fewer directories has them all.
+/// Returns the group of a key, which is its first two directories. If the second contains a dot,
+/// like the API group of a custom resource, the third is included too. A key with fewer directories
+/// is grouped by all of them.
+// RENAME group_of=key_group
 pub fn group_of(key: &[u8]) -> &[u8] {
     split_group(key).0
 }
 
-/// Returns the group, and whether every key below it has the same one.
+/// Returns the group of a key, and whether every key with that prefix is in the same group.
 fn split_group(key: &[u8]) -> (&[u8], bool) {
     let mut end = usize::from(key.starts_with(b"/"));
-    let mut left = 2;
+    let mut remaining_levels = 2;
     for level in 0.. {
         let Some(length) = key[end..].iter().position(|byte| *byte == b'/') else { break };
-        left += usize::from(level == 1 && key[end..end + length].contains(&b'.'));
-        (end, left) = (end + length + 1, left - 1);
-        if left == 0 {
+        if level == 1 && key[end..end + length].contains(&b'.') {
+            remaining_levels += 1;
+        }
+
+        end += length + 1;
+        remaining_levels -= 1;
+        if remaining_levels == 0 {
             return (&key[..end], true);
         }
     }
     (&key[..end], false)
 }
 
-/// Returns the limit of a request, in which 0 is the highest.
+/// Caps a request's row limit at the maximum. A limit of 0 also means the maximum.
 pub(crate) fn row_limit(limit: u32) -> usize {
-    Some(limit as usize).filter(|it| (1..INSIGHT_ROWS_MAX).contains(it)).unwrap_or(INSIGHT_ROWS_MAX)
+    if limit == 0 { INSIGHT_ROWS_MAX } else { (limit as usize).min(INSIGHT_ROWS_MAX) }
 }
 
-/// Returns the part of a key that a row has.
+/// Copies a key, truncated to the maximum length of a row name.
 pub(crate) fn row_name(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(INSIGHT_KEY_BYTES_MAX)])
 }
 
-/// The response to a [`pb::UsageRequest`], while keys are added in their order.
+/// Builds the response to a [`pb::UsageRequest`] from keys that are added in ascending order.
+// RENAME Tally=PrefixUsageTally
 pub struct Tally {
     request: pb::UsageRequest,
     total: Sizes,
     rows: BTreeMap<Bytes, Sizes>,
-    /// The name of the last keys, and their sum.
-    run: (Vec<u8>, Sizes),
+    /// Name of the row to which the most recently added key belongs.
+    current_row: Vec<u8>,
+    /// Sizes accumulated for `current_row` that have not been moved to `rows` yet.
+    current_sizes: Sizes,
     /// Size of the largest row that was dropped.
     dropped_bytes: u64,
 }
 
 impl Tally {
-    /// Begins without keys.
+    /// Creates an empty tally for `request`.
     pub fn new(request: pb::UsageRequest) -> Tally {
         Tally {
             request,
             total: Sizes::default(),
             rows: BTreeMap::new(),
-            run: Default::default(),
+            current_row: Vec::new(),
+            current_sizes: Sizes::default(),
             dropped_bytes: 0,
         }
     }
 
-    /// Returns the name of a key's row, and whether the row has all keys that begin with that name.
-    pub(crate) fn row_of<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
+    /// Returns the name of a key's row, and whether the row covers all keys with that prefix.
+    pub(crate) fn row_for_key<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
         if self.request.by_group {
             return split_group(key);
         }
         let start = self.request.prefix.len().min(key.len());
-        let slash = key[start..].iter().position(|byte| *byte == b'/');
-        slash.map_or((key, false), |at| (&key[..=start + at], true))
+        let slash_offset = key[start..].iter().position(|byte| *byte == b'/');
+        slash_offset.map_or((key, false), |offset| (&key[..=start + offset], true))
     }
 
-    /// Adds the sizes of a key, or of several keys of its row.
+    /// Adds the sizes of `key`, or the combined sizes of several keys in the same row as `key`.
     pub fn add(&mut self, key: &[u8], sizes: Sizes) {
-        let (name, _) = self.row_of(key);
-        if name != self.run.0 {
-            self.end_run();
-            self.run.0.clear();
-            self.run.0.extend_from_slice(name);
+        let (name, _) = self.row_for_key(key);
+        if name != self.current_row {
+            self.flush_current_row();
+            self.current_row.clear();
+            self.current_row.extend_from_slice(name);
         }
-        self.run.1 += sizes;
+        self.current_sizes += sizes;
         self.total += sizes;
     }
 
-    fn end_run(&mut self) {
-        let sizes = std::mem::take(&mut self.run.1);
-        // Only a group can get further keys later.
-        let may_grow = || self.request.by_group && self.rows.contains_key(&self.run.0[..]);
+    fn flush_current_row(&mut self) {
+        let sizes = std::mem::take(&mut self.current_sizes);
+        // Only a group's keys can be non-contiguous, so only a group's row can grow later.
+        let may_grow = || self.request.by_group && self.rows.contains_key(&self.current_row[..]);
         if sizes.stored_bytes > self.dropped_bytes || may_grow() {
-            *self.rows.entry(row_name(&self.run.0)).or_default() += sizes;
+            *self.rows.entry(row_name(&self.current_row)).or_default() += sizes;
         }
+
         if self.rows.len() > 2 * INSIGHT_ROWS_MAX {
-            let mut all = self.largest_first();
-            self.dropped_bytes = all.split_off(INSIGHT_ROWS_MAX)[0].1.stored_bytes;
-            self.rows = all.into_iter().collect();
+            let mut sorted_rows = self.take_rows_largest_first();
+            let dropped_rows = sorted_rows.split_off(INSIGHT_ROWS_MAX);
+            let (_, largest_dropped_sizes) = &dropped_rows[0];
+            self.dropped_bytes = largest_dropped_sizes.stored_bytes;
+            self.rows = sorted_rows.into_iter().collect();
         }
     }
 
-    fn largest_first(&mut self) -> Vec<(Bytes, Sizes)> {
-        let mut all = Vec::from_iter(std::mem::take(&mut self.rows));
-        all.sort_by_key(|(_, sizes)| Reverse(sizes.stored_bytes));
-        all
+    fn take_rows_largest_first(&mut self) -> Vec<(Bytes, Sizes)> {
+        let mut sorted_rows = Vec::from_iter(std::mem::take(&mut self.rows));
+        sorted_rows.sort_by_key(|(_, sizes)| Reverse(sizes.stored_bytes));
+        sorted_rows
     }
 
     /// Returns the exact total, and the largest rows.
     pub fn finish(mut self) -> pb::UsageResponse {
-        self.end_run();
-        let row = |(prefix, sizes): (Bytes, Sizes)| pb::UsageRow {
+        self.flush_current_row();
+
+        let to_row = |(prefix, sizes): (Bytes, Sizes)| pb::UsageRow {
             prefix,
             keys: sizes.keys,
             live_bytes: sizes.live_bytes,
             history_bytes: sizes.stored_bytes - sizes.live_bytes,
         };
-        let rows =
-            self.largest_first().into_iter().take(row_limit(self.request.limit)).map(row).collect();
-        pb::UsageResponse { total: Some(row((self.request.prefix, self.total))), rows }
+        let rows = self
+            .take_rows_largest_first()
+            .into_iter()
+            .take(row_limit(self.request.limit))
+            .map(to_row)
+            .collect();
+        pb::UsageResponse { total: Some(to_row((self.request.prefix, self.total))), rows }
     }
 }

@@ -1,4 +1,4 @@
-//! Counting under floods, the past, and reports from an index.
+//! Tests for request counting, the activity history, key reports and runtime settings.
 
 use mainstay_mvcc::KeyIndex;
 use mainstay_proto::Message as _;
@@ -7,36 +7,32 @@ use mainstay_types::limits::INSIGHT_PERIOD_BYTES_MAX;
 
 use super::*;
 
-fn put<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> Request<'a> {
-    let is_one_key = true;
-    let is_write = true;
-    let is_error = false;
-    let is_conflict = false;
+fn put_request<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> Request<'a> {
     Request {
         client,
         operation: "put",
         key,
-        is_one_key,
-        is_write,
-        is_error,
-        is_conflict,
+        is_one_key: true,
+        is_write: true,
+        is_error: false,
+        is_conflict: false,
         bytes: (10, 10),
         micros: 300,
         revision,
     }
 }
 
-fn second(start: i64, revision: i64) -> pb::Period {
+fn one_second_period(start: i64, revision: i64) -> pb::Period {
     pb::Period { start, end: start + 1000, revision, ..pb::Period::default() }
 }
 
-fn last(insight: &Insight, seconds: u32, now: i64) -> pb::ActivityResponse {
+fn query_recent_activity(insight: &Insight, seconds: u32, now: i64) -> pb::ActivityResponse {
     let request = pb::ActivityRequest { until: 0, seconds, periods: 60, event_seconds: seconds };
     insight.past().unwrap().activity(&request, now)
 }
 
 #[test]
-fn groups_are_resources() {
+fn key_group_matches_kubernetes_resource_prefix() {
     for (key, group) in [
         ("/registry/pods/default/web", "/registry/pods/"),
         ("/registry/kyverno.io/reports/ns/a", "/registry/kyverno.io/reports/"),
@@ -50,45 +46,46 @@ fn groups_are_resources() {
 }
 
 #[test]
-fn a_heavy_key_stays_among_a_flood_of_clients_and_keys_and_totals_are_exact() {
+fn request_flood_preserves_hot_key_and_exact_totals() {
     let insight = Insight::default();
-    let hot = insight.client("alice", "10.0.0.1:5").unwrap();
-    for n in 1..=100_000 {
-        let client = insight.client("", &format!("10.{n}:1")).unwrap();
-        let key = format!("/{n:0>1000}/{n}/key");
-        insight.count(
-            n,
-            &if n % 50 == 0 {
-                put(&hot, b"/a/b/hot", n as i64)
-            } else {
-                put(&client, &key.as_bytes()[900..], n as i64)
-            },
-        );
+    let hot_client = insight.client("alice", "10.0.0.1:5").unwrap();
+    for index in 1..=100_000 {
+        let client = insight.client("", &format!("10.{index}:1")).unwrap();
+        let key = format!("/{index:0>1000}/{index}/key");
+        let request = if index % 50 == 0 {
+            put_request(&hot_client, b"/a/b/hot", index as i64)
+        } else {
+            put_request(&client, &key.as_bytes()[900..], index as i64)
+        };
+        insight.count(index, &request);
     }
     assert!(insight.clients.lock().len() <= INSIGHT_CLIENTS_MAX);
+
     let start = now();
-    insight.past().unwrap().close_period(second(start, 100_000), []);
-    let period = merge(last(&insight, 10, start + 1000).periods);
+    insight.past().unwrap().close_period(one_second_period(start, 100_000), []);
+    let period = merge(query_recent_activity(&insight, 10, start + 1000).periods);
+
     assert!(period.encoded_len() < INSIGHT_PERIOD_BYTES_MAX + 200);
     assert_eq!(period.writes.unwrap().requests, 100_000);
-    assert_eq!(
-        (&*period.groups[0].client, &*period.groups[0].name),
-        ("alice 10.0.0.1", &b"/a/b/"[..])
-    );
+    assert_eq!(period.groups[0].client, "alice 10.0.0.1");
+    assert_eq!(&*period.groups[0].name, b"/a/b/");
     assert_eq!(period.keys[0].name, "/a/b/hot");
     assert!(period.keys[0].counts.as_ref().unwrap().requests > 1900);
-    // Only the first writers of such a second are kept.
+
+    // When one second has too many writes, only the earliest writers are recorded.
     let writers = insight.past().unwrap().writers(&[950, 99_950]);
     assert_eq!([&writers[0].client, &writers[1].client], ["alice 10.0.0.1", ""]);
 }
 
 #[test]
-fn a_thread_that_holds_the_tables_delays_no_request() {
+fn recording_requests_and_events_does_not_block_on_held_locks() {
     let insight = Insight::default();
     let client = insight.client("", "a:1").unwrap();
-    let _held =
-        (insight.stripes.each_ref().map(Mutex::lock), insight.clients.lock(), insight.past.lock());
-    insight.count(0, &put(&client, b"key", 1));
+    let _stripe_guards = insight.stripes.each_ref().map(Mutex::lock);
+    let _clients_guard = insight.clients.lock();
+    let _history_guard = insight.history.lock();
+
+    insight.count(0, &put_request(&client, b"key", 1));
     for _ in 0..10_000 {
         mainstay_events::emit!(insight.events, Stall, warn, "slow fdatasync");
     }
@@ -96,60 +93,98 @@ fn a_thread_that_holds_the_tables_delays_no_request() {
 }
 
 #[test]
-fn every_span_has_each_request_once_and_a_restart_keeps_the_end() {
+fn activity_history_counts_requests_once_and_reloads_last_five_minutes() {
     let insight = Insight::default();
     let start = now();
     let client = insight.client("", "a:1").unwrap();
-    for n in 0..5000 {
-        insight.count(0, &put(&client, b"key", 0));
-        insight.past().unwrap().close_period(second(start + n * 1000, 2 * n), []);
+    for index in 0..5000 {
+        insight.count(0, &put_request(&client, b"key", 0));
+        insight
+            .past()
+            .unwrap()
+            .close_period(one_second_period(start + index * 1000, 2 * index), []);
     }
+
+    // Each time span is served by a different tier.
     let end = start + 5_000_000;
-    let writes =
-        |insight, seconds| merge(last(insight, seconds, end).periods).writes.unwrap().requests;
-    assert_eq!([60, 1800, 86_400].map(|seconds| writes(&insight, seconds)), [60, 1800, 5000]);
+    let count_writes = |insight, seconds| {
+        merge(query_recent_activity(insight, seconds, end).periods).writes.unwrap().requests
+    };
+    assert_eq!([60, 1800, 86_400].map(|seconds| count_writes(&insight, seconds)), [60, 1800, 5000]);
     assert_eq!(insight.past().unwrap().writers(&[9995])[0].time, end - 1000);
+
+    // A restart preserves the events and the last five minutes of traffic.
     for _ in 0..3 {
         mainstay_events::emit!(insight.events, Stall, warn, took = "2s", "slow fdatasync");
     }
-    let next = Insight::default();
-    let saved = insight.past().unwrap().save(end);
-    next.past().unwrap().load(&saved);
-    assert_eq!(writes(&next, 3600), 300);
-    let events = last(&next, 86_400, end).events;
-    assert_eq!((events.len(), &*events[0].detail, events[0].repeats), (1, "took=2s", 2));
+    let restarted_insight = Insight::default();
+    let saved_bytes = insight.past().unwrap().save(end);
+    restarted_insight.past().unwrap().load(&saved_bytes);
+
+    assert_eq!(count_writes(&restarted_insight, 3600), 300);
+    let events = query_recent_activity(&restarted_insight, 86_400, end).events;
+    assert_eq!(events.len(), 1);
+    assert_eq!(events[0].detail, "took=2s");
+    assert_eq!(events[0].repeats, 2);
 }
 
 #[test]
-fn percentiles_lie_in_their_buckets() {
+fn latency_buckets_have_inclusive_upper_bounds() {
     assert_eq!([0, 250, 251, 1000, 1001, u64::MAX].map(bucket_of), [0, 0, 1, 2, 3, 15]);
-    assert_eq!([0.25, 0.75, 1.0].map(|it| percentile(&[1, 0, 1], it)), [125, 750, 1000].map(Some));
+}
+
+#[test]
+fn percentile_interpolates_within_latency_bucket() {
+    assert_eq!(
+        [0.25, 0.75, 1.0].map(|quantile| percentile(&[1, 0, 1], quantile)),
+        [125, 750, 1000].map(Some)
+    );
     assert_eq!(percentile(&[0], 0.5), None);
 }
 
-#[test]
-fn usage_is_exact_and_stays_within_its_prefix() {
+/// Builds an index with one large directory, many small ones, and one key that was written twice.
+fn build_sample_index() -> KeyIndex {
     let mut index = KeyIndex::default();
-    let keys = (0..5000).flat_map(|n| {
-        [format!("/r/big/{n:04}"), format!("/r/flat{n:04}"), format!("/r/dir{n:04}/k")]
+    let keys = (0..5000).flat_map(|number| {
+        [
+            format!("/r/big/{number:04}"),
+            format!("/r/flat{number:04}"),
+            format!("/r/dir{number:04}/k"),
+        ]
     });
     for (revision, key) in (2..).zip(keys.chain(["/r/big/0000".to_owned()])) {
         index.put(key.as_bytes(), Revision::new(revision, 0), 100, mainstay_types::LeaseId::NONE);
     }
-    let ask = |prefix: &'static str, by_group| {
+    index
+}
+
+#[test]
+fn usage_report_is_exact_and_limited_to_requested_prefix() {
+    let index = build_sample_index();
+    let query_usage = |prefix: &'static str, by_group| {
         usage(&index, &pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2 })
     };
-    let big = pb::UsageRow {
+    let largest_row = pb::UsageRow {
         prefix: "/r/big/".into(),
         keys: 5000,
         live_bytes: 500_000,
         history_bytes: 100,
     };
-    for response in [ask("", true), ask("/r/", false)] {
-        assert_eq!((&response.rows[0], response.total.unwrap().keys), (&big, 15_000));
+
+    for response in [query_usage("", true), query_usage("/r/", false)] {
+        assert_eq!(response.rows[0], largest_row);
+        assert_eq!(response.total.unwrap().keys, 15_000);
     }
-    assert_eq!((&*ask("", true).rows[1].prefix, ask("", true).rows[1].keys), (&b"/r/"[..], 5000));
-    assert_eq!(ask("/r/big/1", true).total.unwrap().keys, 1000);
+
+    let groups = query_usage("", true).rows;
+    assert_eq!(&*groups[1].prefix, b"/r/");
+    assert_eq!(groups[1].keys, 5000);
+    assert_eq!(query_usage("/r/big/1", true).total.unwrap().keys, 1000);
+}
+
+#[test]
+fn key_search_by_version_returns_most_written_key_first() {
+    let index = build_sample_index();
     let request = pb::KeysRequest {
         order: pb::keys_request::Order::Version.into(),
         contains: "000".into(),
@@ -159,24 +194,29 @@ fn usage_is_exact_and_stays_within_its_prefix() {
 }
 
 #[test]
-fn a_change_of_settings_is_whole_and_ends_in_time() {
+fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
     let settings = Settings::default();
-    let change = |pairs: &[(&str, &str)]| {
-        let set = pairs.iter().map(|(name, value)| pb::Setting {
+    let change_settings = |pairs: &[(&str, &str)]| {
+        let changes = pairs.iter().map(|(name, value)| pb::Setting {
             name: (*name).into(),
             value: (*value).into(),
             ..Default::default()
         });
         settings.change(
-            &pb::ChangeSettingsRequest { set: set.collect(), reset: Vec::new(), millis: 10 },
+            &pb::ChangeSettingsRequest { set: changes.collect(), reset: Vec::new(), millis: 10 },
             100,
         )
     };
+
     let quota = ("prefix-quota", "/a/=1KiB");
-    assert!(matches!(change(&[quota, ("log-level", "loud")]), Err(SettingsError::Value { .. })));
-    assert!(matches!(change(&[quota, ("name", "x")]), Err(SettingsError::Name(_))));
+    assert!(matches!(
+        change_settings(&[quota, ("log-level", "loud")]),
+        Err(SettingsError::Value { .. })
+    ));
+    assert!(matches!(change_settings(&[quota, ("name", "x")]), Err(SettingsError::Name(_))));
     assert!(settings.prefix_quotas().is_empty());
-    change(&[quota]).unwrap();
+
+    change_settings(&[quota]).unwrap();
     settings.expire(109);
     assert_eq!(settings.prefix_quotas()[0].bytes, 1024);
     settings.expire(110);
@@ -184,16 +224,16 @@ fn a_change_of_settings_is_whole_and_ends_in_time() {
 }
 
 #[test]
-fn events_are_kept_per_member_and_folded_per_subject() {
+fn events_are_recorded_per_member_and_merged_per_subject() {
     let insight = Insight::default();
-    let other = Insight::default();
+    let other_member = Insight::default();
 
     for peer in [1, 2, 1].map(mainstay_types::MemberId) {
         mainstay_events::emit!(insight.events, Peer(peer), warn, "lost a peer");
     }
 
-    let events = last(&insight, 3600, now()).events;
+    let events = query_recent_activity(&insight, 3600, now()).events;
     let repeats: Vec<_> = events.iter().map(|event| (event.subject, event.repeats)).collect();
     assert_eq!(repeats, [(1, 1), (2, 0)]);
-    assert_eq!(last(&other, 3600, now()).events, []);
+    assert_eq!(query_recent_activity(&other_member, 3600, now()).events, []);
 }

@@ -1,63 +1,64 @@
-//! The record of a sampled call, from which another thread makes spans of OpenTelemetry.
+//! Records of sampled calls, which a background thread converts to OpenTelemetry spans.
 
 use std::time::{Duration, SystemTime};
 
 use mainstay_proto::mainstaypb::Stage;
 
-/// The header `traceparent` (W3C Trace Context, 3.2).
+/// A parsed `traceparent` header (W3C Trace Context, section 3.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
-    /// Never 0.
+    /// ID of the whole trace. Never 0.
     pub trace_id: u128,
-    /// The caller's span; never 0.
+    /// ID of the caller's span. Never 0.
     pub span_id: u64,
     /// Whether the caller records this trace.
     pub is_sampled: bool,
 }
 
 impl TraceParent {
-    /// Returns `None` for an invalid header.
+    /// Parses a header value. Returns `None` if it is invalid.
     pub fn parse(header: &str) -> Option<TraceParent> {
         let mut parts = header.split('-');
-        let mut number = |digits: usize| {
-            u128::from_str_radix(parts.next().filter(|it| it.len() == digits)?, 16).ok()
+        let mut parse_hex_field = |digits: usize| {
+            u128::from_str_radix(parts.next().filter(|field| field.len() == digits)?, 16).ok()
         };
-        let version = number(2)?;
-        let trace_id = number(32)?;
-        let span_id = number(16)? as u64;
-        let flags = number(2)?;
-        (version != 0xff && trace_id != 0 && span_id != 0).then_some(TraceParent {
-            trace_id,
-            span_id,
-            is_sampled: flags & 1 == 1,
-        })
+        let version = parse_hex_field(2)?;
+        let trace_id = parse_hex_field(32)?;
+        let span_id = parse_hex_field(16)? as u64;
+        let flags = parse_hex_field(2)?;
+
+        let is_valid = version != 0xff && trace_id != 0 && span_id != 0;
+        is_valid.then_some(TraceParent { trace_id, span_id, is_sampled: flags & 1 == 1 })
     }
 }
 
-/// Value of an attribute of a span.
+/// The value of an OpenTelemetry span attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
+// RENAME Attribute=SpanAttribute
 pub enum Attribute {
     Text(String),
     Number(i64),
     Flag(bool),
 }
 
-/// A call that has ended.
+/// The trace data of a completed gRPC call.
 #[derive(Clone, Debug)]
+// RENAME Trace=CallTrace
 pub struct Trace {
-    /// Without one, the call begins a trace.
+    /// The caller's trace context. If it is `None`, the call starts a new trace.
     pub parent: Option<TraceParent>,
-    /// `/package.Service/Method`.
+    /// The gRPC method path, in the form `/package.Service/Method`.
     pub path: &'static str,
-    /// Its beginning.
+    /// When the call started.
     pub start: SystemTime,
-    /// Its duration.
+    /// How long the call took.
+    // RENAME took=duration
     pub took: Duration,
-    /// gRPC's code.
+    /// The gRPC status code of the response.
     pub code: i64,
-    /// Name and attributes of etcd's span for the request, if it has one.
+    /// Name and attributes of the span that upstream etcd creates for this request, if any.
     pub request: Option<(&'static str, Vec<(&'static str, Attribute)>)>,
-    /// In their order.
+    /// The stages of the call, in chronological order.
     pub stages: Vec<Stage>,
 }

@@ -1,4 +1,4 @@
-//! The tables in which serving threads count the requests of the current second.
+//! The tables in which request threads count the requests of the current second.
 
 use std::hash::BuildHasher as _;
 use std::sync::{Arc, LazyLock};
@@ -13,67 +13,76 @@ use crate::period::{LATENCY_BUCKETS, bucket_of, weight};
 use crate::short_name;
 use crate::tally::group_of;
 
-/// Rows among which a name can lie.
-const WAYS: usize = 4;
+/// Associativity of a table: the number of rows in which a given name can be stored.
+const ROWS_PER_SET: usize = 4;
 
-/// The seed keeps a client from choosing keys that evict a certain row.
+/// Randomly seeded, so that a client cannot choose keys that evict a particular row.
 static HASHER: LazyLock<foldhash::fast::RandomState> = LazyLock::new(Default::default);
 
-/// A request that has ended.
+/// The properties of a completed request that the traffic statistics record.
 #[derive(Clone, Copy, Debug)]
+// RENAME Request=CompletedRequest
 pub struct Request<'a> {
-    /// From [`crate::Insight::client`].
+    /// The client's name, as returned by [`crate::Insight::client`].
     pub client: &'a Arc<str>,
-    /// Such as `get` or `list all`.
+    /// The name of the operation, such as `get` or `list all`.
     pub operation: &'static str,
-    /// The key, the start of the range, or nothing.
+    /// The key or the start of the range. Empty if the request has no key.
     pub key: &'a [u8],
     /// Whether `key` is the only key of the request.
+    // RENAME is_one_key=is_single_key
     pub is_one_key: bool,
-    /// Whether the request goes through the log.
+    /// Whether the request goes through the Raft log.
     pub is_write: bool,
-    /// Whether the request has failed, or its client has given up.
+    /// Whether the request failed or was canceled by its client.
     pub is_error: bool,
     /// Whether the comparison of a transaction has failed.
     pub is_conflict: bool,
-    /// Bytes of request and response.
+    /// Sizes of the request and of the response, in bytes.
     pub bytes: (u64, u64),
-    /// Its duration.
+    /// How long the request took, in microseconds.
+    // RENAME micros=duration_micros
     pub micros: u64,
-    /// The revision that the request has made, or 0.
+    /// The revision that the request created, or 0.
     pub revision: i64,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Counts {
+struct RequestCounters {
     errors: u32,
     conflicts: u32,
-    bytes: (u64, u64),
+    request_bytes: u64,
+    response_bytes: u64,
     micros: u64,
     latency: [u32; LATENCY_BUCKETS],
 }
 
-impl Counts {
-    /// The counters wrap, because the thread that empties them may stall for ever.
+impl RequestCounters {
+    /// The 32-bit counters wrap, because the thread that resets them may stall.
     fn add(&mut self, request: &Request<'_>) {
         self.errors = self.errors.wrapping_add(request.is_error.into());
         self.conflicts = self.conflicts.wrapping_add(request.is_conflict.into());
-        self.bytes = (self.bytes.0 + request.bytes.0, self.bytes.1 + request.bytes.1);
+
+        let (request_bytes, response_bytes) = request.bytes;
+        self.request_bytes += request_bytes;
+        self.response_bytes += response_bytes;
+
         self.micros += request.micros;
         let bucket = &mut self.latency[bucket_of(request.micros)];
         *bucket = bucket.wrapping_add(1);
     }
 
-    fn to_message(self) -> pb::Counts {
-        let used = self.latency.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+    fn to_proto(self) -> pb::Counts {
+        let bucket_count =
+            self.latency.iter().rposition(|count| *count > 0).map_or(0, |index| index + 1);
         let latency: Vec<u64> =
-            self.latency[..used].iter().map(|count| u64::from(*count)).collect();
+            self.latency[..bucket_count].iter().map(|count| u64::from(*count)).collect();
         pb::Counts {
             requests: latency.iter().sum(),
             errors: self.errors.into(),
             conflicts: self.conflicts.into(),
-            request_bytes: self.bytes.0,
-            response_bytes: self.bytes.1,
+            request_bytes: self.request_bytes,
+            response_bytes: self.response_bytes,
             micros: self.micros,
             latency,
         }
@@ -81,94 +90,124 @@ impl Counts {
 }
 
 #[derive(Default)]
-struct Row {
+struct TrafficEntry {
     client: Option<Arc<str>>,
     operation: &'static str,
     name: Vec<u8>,
-    counts: Counts,
+    counts: RequestCounters,
 }
 
-/// A set-associative table. A new row replaces the lightest of its set and inherits its weight, so a
-/// heavy row stays among any number of rare ones (Metwally, Agrawal, El Abbadi: Space-Saving, 2005).
+#[derive(Clone, Copy, Default)]
+struct RowHeader {
+    hash: u64,
+    weight: u64,
+}
+
+/// A set-associative table of the heaviest sources of traffic.
+///
+/// A new row replaces the lightest row of its set and inherits its weight, so a heavy row survives
+/// any number of rare ones (Metwally, Agrawal, El Abbadi: Space-Saving, 2005).
 #[derive(Default)]
-struct Table {
-    /// Hash and weight of each row, so that a search reads one cache line. Empty until the first use.
-    heads: Vec<(u64, u64)>,
-    rows: Vec<Row>,
+struct HeavyHitterTable {
+    /// Stored apart from `rows`, so that a lookup reads one cache line. Empty until first use.
+    headers: Vec<RowHeader>,
+    rows: Vec<TrafficEntry>,
 }
 
-impl Table {
+impl HeavyHitterTable {
     fn add(&mut self, client: Option<&Arc<str>>, name: &[u8], request: &Request<'_>) {
-        if self.heads.is_empty() {
-            self.heads.resize(INSIGHT_TABLE_ROWS, (0, 0));
-            self.rows.resize_with(INSIGHT_TABLE_ROWS, Row::default);
+        if self.headers.is_empty() {
+            self.headers.resize(INSIGHT_TABLE_ROWS, RowHeader::default());
+            self.rows.resize_with(INSIGHT_TABLE_ROWS, TrafficEntry::default);
         }
-        // Equal clients have one address, which their row keeps in use.
-        let hash = HASHER.hash_one((client.map(|it| it.as_ptr()), request.operation, name));
-        let first = hash as usize % (INSIGHT_TABLE_ROWS / WAYS) * WAYS;
-        let set = first..first + WAYS;
-        let at = set.clone().find(|at| self.heads[*at].0 == hash).unwrap_or_else(|| {
-            let lightest = set.min_by_key(|at| self.heads[*at].1).unwrap_or(first);
-            let row = &mut self.rows[lightest];
-            (row.client, row.operation, row.counts) =
-                (client.cloned(), request.operation, Counts::default());
+
+        // Client names are interned, so the pointer identifies the client. The row holds a
+        // reference to the name, which prevents the address from being reused.
+        let hash = HASHER.hash_one((client.map(|client| client.as_ptr()), request.operation, name));
+        let set_start = hash as usize % (INSIGHT_TABLE_ROWS / ROWS_PER_SET) * ROWS_PER_SET;
+        let set = set_start..set_start + ROWS_PER_SET;
+        let index = if let Some(index) = set.clone().find(|index| self.headers[*index].hash == hash)
+        {
+            index
+        } else {
+            let lightest_index =
+                set.min_by_key(|index| self.headers[*index].weight).unwrap_or(set_start);
+            let row = &mut self.rows[lightest_index];
+            row.client = client.cloned();
+            row.operation = request.operation;
+            row.counts = RequestCounters::default();
             row.name.clear();
             row.name.reserve_exact(name.len());
             row.name.extend_from_slice(name);
-            lightest
-        });
-        self.heads[at] = (hash, self.heads[at].1 + weight(1, request.bytes.0 + request.bytes.1));
-        self.rows[at].counts.add(request);
+            lightest_index
+        };
+
+        let (request_bytes, response_bytes) = request.bytes;
+        self.headers[index].hash = hash;
+        self.headers[index].weight += weight(1, request_bytes + response_bytes);
+        self.rows[index].counts.add(request);
     }
 
     fn into_rows(self) -> Vec<pb::TrafficRow> {
-        let message = |row: Row| pb::TrafficRow {
+        let to_proto = |row: TrafficEntry| pb::TrafficRow {
             client: row.client.as_deref().unwrap_or_default().to_owned(),
             operation: row.operation.to_owned(),
             name: Bytes::from(row.name),
-            counts: Some(row.counts.to_message()),
+            counts: Some(row.counts.to_proto()),
         };
-        self.rows.into_iter().filter(|row| !row.operation.is_empty()).map(message).collect()
+        self.rows.into_iter().filter(|row| !row.operation.is_empty()).map(to_proto).collect()
     }
 }
 
-/// A revision, its time, and the client that has written it.
-pub(crate) type Writer = (i64, i64, Arc<str>);
-
-/// Everything that one thread has counted since the stripe was last emptied.
-#[derive(Default)]
-pub(crate) struct Stripe {
-    reads: Counts,
-    writes: Counts,
-    groups: Table,
-    keys: Table,
-    pub(crate) writers: Vec<Writer>,
-    pub(crate) slow: Vec<pb::SlowRequest>,
+/// Records which client created a revision, and when.
+pub(crate) struct RevisionWriter {
+    pub(crate) revision: i64,
+    pub(crate) time_ms: i64,
+    pub(crate) client: Arc<str>,
 }
 
-impl Stripe {
-    pub(crate) fn count(&mut self, request: &Request<'_>) {
-        if request.is_write { &mut self.writes } else { &mut self.reads }.add(request);
+/// One independently locked set of counters, holding the requests since it was last collected.
+#[derive(Default)]
+pub(crate) struct TrafficStripe {
+    reads: RequestCounters,
+    writes: RequestCounters,
+    groups: HeavyHitterTable,
+    keys: HeavyHitterTable,
+    pub(crate) writers: Vec<RevisionWriter>,
+    pub(crate) slow_requests: Vec<pb::SlowRequest>,
+}
+
+impl TrafficStripe {
+    pub(crate) fn record_request(&mut self, request: &Request<'_>) {
+        let totals = if request.is_write { &mut self.writes } else { &mut self.reads };
+        totals.add(request);
+
         let key = short_name(request.key);
         self.groups.add(Some(request.client), group_of(key), request);
         if request.is_one_key {
             self.keys.add(None, key, request);
         }
+
         if request.revision > 0 && self.writers.len() < INSIGHT_WRITERS_WAITING_MAX {
-            self.writers.push((request.revision, crate::now(), Arc::clone(request.client)));
+            self.writers.push(RevisionWriter {
+                revision: request.revision,
+                time_ms: crate::now(),
+                client: Arc::clone(request.client),
+            });
         }
     }
 
-    pub(crate) fn add_slow(&mut self, slow: pb::SlowRequest) {
-        self.slow.push(slow);
-        keep_slowest(&mut self.slow);
+    pub(crate) fn record_slow_request(&mut self, request: pb::SlowRequest) {
+        self.slow_requests.push(request);
+        keep_slowest(&mut self.slow_requests);
     }
 
-    /// Returns the counts, without times and without the member's state. `None` without a request.
+    /// Converts the counts to a period that has no timestamps or member state. Returns `None` if no
+    /// request was counted.
     pub(crate) fn into_period(self) -> Option<pb::Period> {
-        (!self.groups.heads.is_empty()).then(|| pb::Period {
-            reads: Some(self.reads.to_message()),
-            writes: Some(self.writes.to_message()),
+        (!self.groups.headers.is_empty()).then(|| pb::Period {
+            reads: Some(self.reads.to_proto()),
+            writes: Some(self.writes.to_proto()),
             groups: self.groups.into_rows(),
             keys: self.keys.into_rows(),
             ..pb::Period::default()
@@ -176,7 +215,7 @@ impl Stripe {
     }
 }
 
-pub(crate) fn keep_slowest(slow: &mut Vec<pb::SlowRequest>) {
-    slow.sort_by_key(|request| std::cmp::Reverse(request.micros));
-    slow.truncate(INSIGHT_SLOW_PER_SECOND_MAX);
+pub(crate) fn keep_slowest(slow_requests: &mut Vec<pb::SlowRequest>) {
+    slow_requests.sort_by_key(|request| std::cmp::Reverse(request.micros));
+    slow_requests.truncate(INSIGHT_SLOW_PER_SECOND_MAX);
 }
