@@ -1,14 +1,14 @@
-//! Parts that the scenarios share: servers, loads, probes, statistics and tables.
+//! Building blocks for the scenarios: server processes, workloads, probes, statistics and reports.
 
 pub(crate) mod cgroup;
 pub(crate) mod charts;
 pub(crate) mod disk_probe;
 pub(crate) mod fanout;
-pub(crate) mod figures;
 pub(crate) mod fill;
 pub(crate) mod grpc_client;
 pub(crate) mod kube;
 pub(crate) mod loads;
+pub(crate) mod metrics;
 pub(crate) mod probe;
 pub(crate) mod process;
 pub(crate) mod report;

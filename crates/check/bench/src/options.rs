@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, value_parser};
 
-const ROWS: &str = "\
+const ROWS_HELP: &str = "\
 ROWS are LOAD@CLIENTS (closed loop) or LOAD@RATE/s (open loop: latency counts from the intended \
 start), with commas between. A row with errors or missing events fails the command. Loads:
   put, range, range-serializable, txn, page500, page1000, page10000, count, keepalive
@@ -18,34 +18,34 @@ start), with commas between. A row with errors or missing events fails the comma
 
 /// Load for etcd, measured on the server. Comparisons start the two servers in turns (A B B A).
 #[derive(Parser)]
-#[command(name = "bench", after_help = ROWS)]
-pub(crate) enum Command {
+#[command(name = "bench", after_help = ROWS_HELP)]
+pub(crate) enum BenchCommand {
     /// Load a server that runs already.
-    Run(Run),
+    Run(RunArgs),
     /// Compare CPU, memory and latency of single members.
-    Compare(Comparison),
+    Compare(CompareArgs),
     /// Compare clusters of three, with the clients spread over the members.
-    Cluster(Comparison),
+    Cluster(CompareArgs),
     /// Compare `etcd grpc-proxy` of each, before the same server of ours.
     Proxy {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         #[command(flatten)]
-        rows: Rows,
+        rows: RowArgs,
     },
     /// Load a million keys of 1 KB by single puts, then kill, restart, hash and list.
     Big {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         #[command(flatten)]
-        transports: Transports,
+        transports: TransportArgs,
     },
     /// Measure the bytes that few puts write, the memory for large lists, and a start with five million keys.
-    Scale(Servers),
+    Scale(ServerArgs),
     /// Load 16 GB into a member with little memory; restart, compact, defragment, save and replace it. Needs root.
     Large {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Memory of each member, cached pages included.
         #[arg(long, value_name = "MB", default_value_t = 2_000)]
         memory_mb: u64,
@@ -53,7 +53,7 @@ pub(crate) enum Command {
     /// Measure the time from the loss of the leader to the next acknowledged put.
     Failover {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Number of times for each fault.
         #[arg(long, default_value_t = 30)]
         times: usize,
@@ -64,19 +64,19 @@ pub(crate) enum Command {
     /// Apply the same faults of disks, processes and links to both, and fail where ours does worse. Needs root.
     Faults {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Only these faults.
         #[arg(long, value_name = "NAME,NAME")]
         only: Option<String>,
     },
     /// Fill three members with 1 GiB, add a fourth, and promote it once it has caught up.
-    Learner(Servers),
+    Learner(ServerArgs),
     /// Delete nine of ten keys, compact and defragment, beside puts and reads.
-    Space(Servers),
+    Space(ServerArgs),
     /// Measure a snapshot, a compaction, a defragmentation and a restore under load.
     Chores {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Only some of save, defragment, compaction and restore.
         #[arg(long, value_name = "NAME,NAME")]
         only: Option<String>,
@@ -84,9 +84,9 @@ pub(crate) enum Command {
     /// Measure what --archive-url costs, loses and replays. --theirs may be our own program.
     Archive {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         #[command(flatten)]
-        rows: Rows,
+        rows: RowArgs,
         /// Number of times that all members are killed.
         #[arg(long, default_value_t = 20)]
         kills: u32,
@@ -94,9 +94,9 @@ pub(crate) enum Command {
     /// Measure our program against itself with --insight=false, and time du and the console.
     Insight {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         #[command(flatten)]
-        rows: Rows,
+        rows: RowArgs,
         /// Time of the requests that fill all tables. The last ring is full after a day.
         #[arg(long, default_value_t = 300)]
         flood_seconds: u64,
@@ -104,17 +104,17 @@ pub(crate) enum Command {
     /// Attack a server in fifteen ways, with a healthy client beside the attackers.
     Hostile {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Only these attacks.
         #[arg(long, value_name = "NAME,NAME")]
         attacks: Option<String>,
     },
     /// Let a million leases run out in the same second, beside other clients.
-    Leases(Servers),
+    Leases(ServerArgs),
     /// Measure logins, the puts beside them, and whether timing reveals the names of users.
     Login {
         #[command(flatten)]
-        servers: Servers,
+        servers: ServerArgs,
         /// Use JWTs instead of simple tokens.
         #[arg(long)]
         jwt: bool,
@@ -123,7 +123,7 @@ pub(crate) enum Command {
 
 /// The two servers, and the size of the work. The defaults depend on the command.
 #[derive(Args)]
-pub(crate) struct Servers {
+pub(crate) struct ServerArgs {
     /// Our `etcd`, with its `etcdctl` and `etcdutl` beside it.
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) ours: PathBuf,
@@ -146,12 +146,12 @@ pub(crate) struct Servers {
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,
     #[command(flatten)]
-    pub(crate) size: Size,
+    pub(crate) size: SizeArgs,
 }
 
 /// Amount of data, and duration of each measurement.
 #[derive(Args)]
-pub(crate) struct Size {
+pub(crate) struct SizeArgs {
     /// Number of keys.
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) keys: Option<u64>,
@@ -159,15 +159,15 @@ pub(crate) struct Size {
     #[arg(long, value_name = "BYTES")]
     pub(crate) value: Option<usize>,
     /// Duration of each measurement.
-    #[arg(long, value_parser = seconds)]
+    #[arg(long, value_parser = parse_seconds)]
     pub(crate) seconds: Option<Duration>,
     /// Duration of the load before each measurement.
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_seconds)]
     pub(crate) warm_up: Duration,
 }
 
 #[derive(Args)]
-pub(crate) struct Rows {
+pub(crate) struct RowArgs {
     /// The loads to measure; `bench --help` explains them.
     #[arg(long)]
     pub(crate) rows: Option<String>,
@@ -177,7 +177,7 @@ pub(crate) struct Rows {
 }
 
 #[derive(Args)]
-pub(crate) struct Transports {
+pub(crate) struct TransportArgs {
     /// Measure only without TLS.
     #[arg(long)]
     plain: bool,
@@ -186,28 +186,29 @@ pub(crate) struct Transports {
     tls: bool,
 }
 
-impl Transports {
-    /// Returns whether to use TLS, for each run: one of both, or first without and then with.
-    pub(crate) fn each(&self) -> Vec<bool> {
+impl TransportArgs {
+    /// Returns whether each run uses TLS. Unless exactly one flag is given, there are two runs:
+    /// first without TLS, then with it.
+    pub(crate) fn tls_modes(&self) -> Vec<bool> {
         if self.plain == self.tls { vec![false, true] } else { vec![self.tls] }
     }
 }
 
 #[derive(Args)]
-pub(crate) struct Comparison {
+pub(crate) struct CompareArgs {
     #[command(flatten)]
-    pub(crate) servers: Servers,
+    pub(crate) servers: ServerArgs,
     #[command(flatten)]
-    pub(crate) rows: Rows,
+    pub(crate) rows: RowArgs,
     #[command(flatten)]
-    pub(crate) transports: Transports,
+    pub(crate) transports: TransportArgs,
     /// Draw cpu.svg and latency.svg of the last table into this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "alone")]
     pub(crate) charts: Option<PathBuf>,
 }
 
 #[derive(Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Address of the server.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) target: String,
@@ -227,12 +228,12 @@ pub(crate) struct Run {
     #[arg(long, value_name = "FILE", requires = "ca")]
     pub(crate) key: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) rows: Rows,
+    pub(crate) rows: RowArgs,
     #[command(flatten)]
-    pub(crate) size: Size,
+    pub(crate) size: SizeArgs,
 }
 
-/// Parses seconds, which may have a fraction.
-fn seconds(text: &str) -> anyhow::Result<Duration> {
+/// Parses a possibly fractional number of seconds.
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }

@@ -1,4 +1,4 @@
-//! Benchmarks that have a name on the command line.
+//! The benchmark scenarios that implement the subcommands of `bench`.
 
 pub(crate) mod archive;
 pub(crate) mod big;

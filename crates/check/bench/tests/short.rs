@@ -1,4 +1,4 @@
-//! Short runs of the built program against our server, and against the real etcd.
+//! Smoke tests that run the `bench` binary briefly against Mainstay and upstream etcd.
 
 mod servers;
 
@@ -6,50 +6,66 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use mainstay_testing::{RealProgram, real_program};
-use servers::{Directory, our_etcd};
+use servers::{Directory, mainstay_binary};
 
-/// Rows with every kind of load and of loop.
+/// Rows that cover every kind of workload, in both open and closed loops.
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
     count@2,keepalive@8,watch20s4@50/s,watch20s1@2,watchkeys20s2@50/s,kube100@200/s";
 
-/// Flag with which no request to a lone member times out on a slow machine.
-const PATIENT: &str = "--election-timeout=50000";
+/// Keeps requests to a single member from timing out on a slow machine.
+const LONG_TIMEOUT_FLAG: &str = "--election-timeout=50000";
 
-fn bench(args: &[&str]) -> Output {
-    let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(args).output();
-    output.expect("the built program starts")
+// Column indexes in the table that `bench compare` prints.
+const CPU_COLUMN: usize = 1;
+const P99_COLUMN: usize = 6;
+const RSS_COLUMN: usize = 14;
+
+fn run_bench(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_bench")).args(args).output().expect("failed to start bench")
 }
 
-/// Returns the lines on standard output of a successful run.
-fn lines(output: &Output) -> Vec<String> {
-    let out = String::from_utf8_lossy(&output.stdout).into_owned();
-    let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{out}\n{err}");
-    out.lines().map(str::to_owned).collect()
+/// Asserts that the run succeeded and returns the lines of its stdout.
+fn stdout_lines(output: &Output) -> Vec<String> {
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    stdout.lines().map(str::to_owned).collect()
 }
 
-/// Returns the cells of each table line, without the headers.
-fn table(lines: &[String]) -> Vec<Vec<String>> {
-    let cells = |line: &String| -> Vec<String> {
+/// Returns the cells of each Markdown table row, skipping header rows.
+fn parse_table(lines: &[String]) -> Vec<Vec<String>> {
+    let split_cells = |line: &String| -> Vec<String> {
         line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
     };
     let is_row = |line: &&String| line.starts_with("| ") && !line.contains("---");
-    let heads = ["row", "figure"];
-    lines.iter().filter(is_row).map(cells).filter(|c| !heads.contains(&c[0].as_str())).collect()
+    let header_labels = ["row", "figure"];
+
+    lines
+        .iter()
+        .filter(is_row)
+        .map(split_cells)
+        .filter(|cells| !header_labels.contains(&cells[0].as_str()))
+        .collect()
 }
 
-fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<String>> {
+fn run_compare(
+    reference_path: &Path,
+    transport_flag: &str,
+    rows: &str,
+    seconds: f64,
+) -> Vec<Vec<String>> {
     let directory = Directory::new("bench");
-    let ours = our_etcd();
-    let output = bench(&[
+    let mainstay_path = mainstay_binary();
+
+    let output = run_bench(&[
         "compare",
         "--ours",
-        &ours.display().to_string(),
+        &mainstay_path.display().to_string(),
         "--theirs",
-        &theirs.display().to_string(),
+        &reference_path.display().to_string(),
         "--dir",
         &directory.path().display().to_string(),
-        transport,
+        transport_flag,
         "--rows",
         rows,
         "--rounds",
@@ -57,10 +73,10 @@ fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<
         "--seconds",
         &seconds.to_string(),
         "--ours-flags",
-        PATIENT,
-        // The real etcd would wait that long for its first election.
+        LONG_TIMEOUT_FLAG,
+        // With the long timeout, upstream would also delay its first election by that much.
         "--theirs-flags",
-        if theirs == ours { PATIENT } else { "--election-timeout=1000" },
+        if reference_path == mainstay_path { LONG_TIMEOUT_FLAG } else { "--election-timeout=1000" },
         "--warm-up",
         "0.05",
         "--keys",
@@ -68,44 +84,55 @@ fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<
         "--value",
         "64",
     ]);
-    table(&lines(&output))
+
+    parse_table(&stdout_lines(&output))
 }
 
-/// Returns whether both sides of `a / b` are positive.
-fn both_positive(cell: &str) -> bool {
-    cell.split(" / ").filter(|side| side.parse::<f64>().is_ok_and(|n| n > 0.0)).count() == 2
+/// Returns whether both numbers in a cell of the form `a / b` are positive.
+fn are_both_sides_positive(cell: &str) -> bool {
+    cell.split(" / ").filter(|side| side.parse::<f64>().is_ok_and(|value| value > 0.0)).count() == 2
 }
 
 #[test]
-fn every_row_runs_against_our_member() {
-    let (mut names, mut seconds): (Vec<&str>, f64) = (ROWS.split(',').collect(), 0.2);
-    // A stall can cover a whole measurement. A row that has measured nothing gets a longer one.
-    while !names.is_empty() {
-        assert!(seconds < 60.0, "no CPU time or no p99: {names:?}");
-        let rows = compare(&our_etcd(), "--plain", &names.join(","), seconds);
-        assert_eq!(rows.len(), names.len(), "{rows:?}");
+fn compare_measures_every_workload_without_errors() {
+    let mut pending_rows: Vec<&str> = ROWS.split(',').collect();
+    let mut seconds = 0.2;
+
+    // A stall can span a whole measurement, so rows without data are retried for longer.
+    while !pending_rows.is_empty() {
+        assert!(seconds < 60.0, "no CPU time or no p99: {pending_rows:?}");
+        let rows = run_compare(&mainstay_binary(), "--plain", &pending_rows.join(","), seconds);
+        assert_eq!(rows.len(), pending_rows.len(), "{rows:?}");
         for row in &rows {
             assert_eq!(row.last().map(String::as_str), Some("0 / 0"), "errors: {row:?}");
-            assert!(both_positive(&row[14]), "RSS: {row:?}");
+            assert!(are_both_sides_positive(&row[RSS_COLUMN]), "RSS: {row:?}");
         }
-        let mut measured = rows.iter().map(|row| both_positive(&row[1]) && both_positive(&row[6]));
-        names.retain(|_| measured.next() == Some(false));
+
+        let has_data = |row: &[String]| {
+            are_both_sides_positive(&row[CPU_COLUMN]) && are_both_sides_positive(&row[P99_COLUMN])
+        };
+        pending_rows = pending_rows
+            .into_iter()
+            .zip(&rows)
+            .filter(|(_, row)| !has_data(row))
+            .map(|(name, _)| name)
+            .collect();
         seconds *= 4.0;
     }
 }
 
 #[test]
-fn rows_run_over_mutual_tls() {
-    let rows = compare(&our_etcd(), "--tls", "put@4,range@200/s,watch20s4@50/s", 0.2);
+fn compare_succeeds_over_mutual_tls() {
+    let rows = run_compare(&mainstay_binary(), "--tls", "put@4,range@200/s,watch20s4@50/s", 0.2);
     assert_eq!(rows.len(), 3, "{rows:?}");
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
 }
 
 #[test]
-fn rows_run_against_the_real_etcd() {
-    let Some(real) = real_program(RealProgram::Etcd) else { return };
-    let rows = compare(
-        &real,
+fn compare_succeeds_against_upstream_etcd() {
+    let Some(upstream_path) = real_program(RealProgram::Etcd) else { return };
+    let rows = run_compare(
+        &upstream_path,
         "--tls",
         "put@4,txn@2,page500-pinned@1,watch20s4@50/s,keepalive@2,kube100@4",
         0.2,
@@ -114,50 +141,56 @@ fn rows_run_against_the_real_etcd() {
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
 }
 
-/// Runs one short turn of our side alone.
-fn alone(command: &str, more: &[&str]) -> Output {
+/// Runs one short turn of `command` with `--alone`.
+fn run_mainstay_only(command: &str, extra_args: &[&str]) -> Output {
     let directory = Directory::new("bench-alone");
-    let ours = our_etcd().display().to_string();
+    let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
-    let place = [command, "--ours", &ours, "--dir", &dir, "--alone", "--plain"];
-    bench(&[&place[..], &["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"], more].concat())
+    let base_args = [command, "--ours", &mainstay_path, "--dir", &dir, "--alone", "--plain"];
+    let duration_args = ["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"];
+    run_bench(&[&base_args[..], &duration_args, extra_args].concat())
 }
 
 #[test]
-fn a_cluster_runs_the_kubernetes_mix_and_shows_its_threads() {
-    // A change of the leader would fail requests.
+fn cluster_benchmark_runs_kube_workload_and_reports_thread_costs() {
+    // A long election timeout prevents leader changes, which would make requests fail.
     let flags = "--election-timeout=5000";
-    let more = ["--rows", "idle,kube100@300/s", "--threads", "--ours-flags", flags];
-    let lines = lines(&alone("cluster", &more));
-    let has = |text: &str| lines.iter().any(|line| line.contains(text));
-    for text in [" events, ", "| CPU ms/minute", "| ours | leader |", "| ours | followers |"] {
-        assert!(has(text), "{text}: {lines:#?}");
+    let extra_args = ["--rows", "idle,kube100@300/s", "--threads", "--ours-flags", flags];
+    let lines = stdout_lines(&run_mainstay_only("cluster", &extra_args));
+
+    let output_contains =
+        |expected_text: &str| lines.iter().any(|line| line.contains(expected_text));
+    for expected_text in
+        [" events, ", "| CPU ms/minute", "| ours | leader |", "| ours | followers |"]
+    {
+        assert!(output_contains(expected_text), "{expected_text}: {lines:#?}");
     }
-    assert!(!has("| theirs |"), "{lines:#?}");
+    assert!(!output_contains("| theirs |"), "{lines:#?}");
 }
 
 #[test]
-fn flags_reach_the_member_and_refused_requests_fail_the_command() {
+fn compare_passes_flags_to_server_and_fails_on_rejected_requests() {
     let flags = "--max-txn-ops=200 --max-request-bytes=100";
-    let output = alone("compare", &["--rows", "kube100@1", "--ours-flags", flags]);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && error.contains("large"), "{error}");
+    let output = run_mainstay_only("compare", &["--rows", "kube100@1", "--ours-flags", flags]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("large"), "{stderr}");
 }
 
 #[test]
 #[ignore = "soak: measures in windows of 0.2 s, and waits for an idle machine"]
-fn the_big_run_loads_kills_hashes_and_reads() {
+fn big_benchmark_reports_loading_restart_hash_kv_and_read_metrics() {
     let directory = Directory::new("bench-big");
-    let ours = our_etcd().display().to_string();
-    let directory = directory.path().display().to_string();
-    let output = bench(&[
+    let mainstay_path = mainstay_binary().display().to_string();
+    let dir = directory.path().display().to_string();
+
+    let output = run_bench(&[
         "big",
         "--ours",
-        &ours,
+        &mainstay_path,
         "--theirs",
-        &ours,
+        &mainstay_path,
         "--dir",
-        &directory,
+        &dir,
         "--plain",
         "--keys",
         "3000",
@@ -166,7 +199,8 @@ fn the_big_run_loads_kills_hashes_and_reads() {
         "--warm-up",
         "0.05",
     ]);
-    let figures = table(&lines(&output));
+
+    let metrics = parse_table(&stdout_lines(&output));
     for name in [
         "RssAnon after loading, MB",
         "ready after a kill, s",
@@ -175,35 +209,41 @@ fn the_big_run_loads_kills_hashes_and_reads() {
         "pinned page of 500 under writes, CPU us",
         "count, CPU us",
     ] {
-        let row = figures.iter().find(|row| row[0] == name);
-        let row = row.unwrap_or_else(|| panic!("{name} is missing: {figures:?}"));
-        assert!(row[1].parse::<f64>().is_ok_and(|n| n > 0.0), "{row:?}");
+        let row = metrics
+            .iter()
+            .find(|row| row[0] == name)
+            .unwrap_or_else(|| panic!("{name} is missing: {metrics:?}"));
+        assert!(row[1].parse::<f64>().is_ok_and(|value| value > 0.0), "{row:?}");
     }
 }
 
 #[test]
-fn the_run_for_scale_lists_writes_and_restarts() {
+fn scale_benchmark_reports_list_restart_and_disk_write_metrics() {
     let directory = Directory::new("bench-scale");
-    let ours = our_etcd().display().to_string();
+    let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
-    let sides = ["scale", "--ours", &ours, "--alone", "--ours-flags", PATIENT];
-    let size = ["--dir", &dir, "--keys", "1000", "--seconds", "0.2"];
-    let figures = table(&lines(&bench(&[&sides[..], &size].concat())));
+    let server_args =
+        ["scale", "--ours", &mainstay_path, "--alone", "--ours-flags", LONG_TIMEOUT_FLAG];
+    let size_args = ["--dir", &dir, "--keys", "1000", "--seconds", "0.2"];
+    let output = run_bench(&[&server_args[..], &size_args].concat());
+
+    let metrics = parse_table(&stdout_lines(&output));
     for name in ["lists: CPU, s", "ready after a kill, s", "written for a put by the process, KB"] {
-        assert!(figures.iter().any(|row| row[0] == name), "{name} is missing: {figures:?}");
+        assert!(metrics.iter().any(|row| row[0] == name), "{name} is missing: {metrics:?}");
     }
 }
 
 #[test]
-fn refuses_what_it_does_not_know() {
+fn bench_rejects_unknown_flag_invalid_row_and_unknown_subcommand() {
     for args in [
         &["compare", "--dir", "x", "--ours", "a", "--theirs", "b", "--rowz", "put@1"][..],
         &["run", "--target", "127.0.0.1:1", "--rows", "put"],
         &["dance"],
     ] {
-        let output = bench(args);
+        let output = run_bench(args);
         assert!(!output.status.success(), "{args:?}");
-        let wrong = args.last().filter(|word| !word.contains('@')).unwrap_or(&"--rowz");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(wrong), "{args:?}");
+
+        let invalid_arg = args.last().filter(|arg| !arg.contains('@')).unwrap_or(&"--rowz");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(invalid_arg), "{args:?}");
     }
 }

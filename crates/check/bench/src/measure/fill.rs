@@ -1,4 +1,4 @@
-//! Fills a server with every key once, by single puts or by transactions.
+//! Populates a server with keys, using single puts or transactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,89 +6,106 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, frame};
-use crate::measure::loads::key;
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, encode_message};
+use crate::measure::loads::numbered_key;
 use crate::measure::rng::LoadRng;
 
 /// Settings for filling a server.
 #[derive(Clone, Copy)]
-pub(crate) struct Fill {
-    pub(crate) keys: u64,
-    /// If set, random keys below this number are put instead, `keys` times. The puts of one request
-    /// take their keys from separate parts of the range, because a transaction may not put a key
-    /// twice.
-    pub(crate) among: Option<u64>,
+pub(crate) struct FillPlan {
+    /// Number of puts. By default, each one writes the next key in sequence.
+    pub(crate) key_count: u64,
+    /// If set, each put writes a random key whose number is below this bound. The puts of one
+    /// request draw from disjoint partitions, because a transaction must not put a key twice.
+    pub(crate) random_key_bound: Option<u64>,
     pub(crate) value_bytes: usize,
-    /// Puts per request: 1 sends a Put, more send a Txn.
-    pub(crate) batch: u64,
+    /// Number of puts per request. Batches of more than one are sent as transactions.
+    pub(crate) batch_size: u64,
     pub(crate) clients: usize,
     pub(crate) connections: usize,
 }
 
-/// Puts every key once.
-pub(crate) async fn fill(endpoint: &Endpoint, plan: Fill) -> Result<(), GrpcError> {
-    let next = Arc::new(AtomicU64::new(0));
+/// Sends all puts of `plan` from concurrent clients.
+pub(crate) async fn fill_keys(endpoint: &Endpoint, plan: FillPlan) -> Result<(), GrpcError> {
+    let next_key_number = Arc::new(AtomicU64::new(0));
     let mut tasks = Vec::new();
     let mut connections = Vec::new();
     for _ in 0..plan.connections {
         connections.push(Connection::open(endpoint).await?);
     }
-    for number in 0..plan.clients {
-        let connection = connections[number % connections.len()].clone();
-        tasks.push(tokio::spawn(one_filler(connection, plan, Arc::clone(&next), number as u64)));
+
+    for client_index in 0..plan.clients {
+        let connection = connections[client_index % connections.len()].clone();
+        tasks.push(tokio::spawn(run_fill_client(
+            connection,
+            plan,
+            Arc::clone(&next_key_number),
+            client_index as u64,
+        )));
     }
+
     for task in tasks {
-        task.await.map_err(|e| GrpcError::Malformed(e.to_string()))??;
+        task.await.map_err(|error| GrpcError::Malformed(error.to_string()))??;
     }
     Ok(())
 }
 
-async fn one_filler(
+/// Claims batches from the shared counter and writes them until none remain.
+async fn run_fill_client(
     connection: Connection,
-    plan: Fill,
-    next: Arc<AtomicU64>,
+    plan: FillPlan,
+    next_key_number: Arc<AtomicU64>,
     seed: u64,
 ) -> Result<(), GrpcError> {
     let mut rng = LoadRng::new(seed);
     loop {
-        let from = next.fetch_add(plan.batch, Ordering::Relaxed);
-        if from >= plan.keys {
+        let batch_start = next_key_number.fetch_add(plan.batch_size, Ordering::Relaxed);
+        if batch_start >= plan.key_count {
             return Ok(());
         }
-        let to = (from + plan.batch).min(plan.keys);
-        let mut puts = (from..to).map(|n| pb::PutRequest {
-            key: key(plan.among.map_or(n, |keys| {
-                let part = (keys / plan.batch).max(1);
-                (n - from) * part + rng.below(part)
-            })),
-            value: random_value(&mut rng, plan.value_bytes),
-            ..Default::default()
+
+        let batch_end = (batch_start + plan.batch_size).min(plan.key_count);
+        let mut puts = (batch_start..batch_end).map(|put_number| {
+            let key_number = match plan.random_key_bound {
+                Some(bound) => {
+                    let partition_len = (bound / plan.batch_size).max(1);
+                    (put_number - batch_start) * partition_len + rng.below(partition_len)
+                }
+                None => put_number,
+            };
+            pb::PutRequest {
+                key: numbered_key(key_number),
+                value: random_value(&mut rng, plan.value_bytes),
+                ..Default::default()
+            }
         });
-        if plan.batch == 1 {
-            let put = puts.next().expect("from is below to");
-            connection.unary_bytes("/etcdserverpb.KV/Put", frame(&put)).await?;
+
+        if plan.batch_size == 1 {
+            let put = puts.next().expect("the batch is not empty");
+            connection.unary_bytes("/etcdserverpb.KV/Put", encode_message(&put)).await?;
         } else {
-            put_all(&connection, puts.collect()).await?;
+            put_in_txn(&connection, puts.collect()).await?;
         }
     }
 }
 
 /// Sends puts as one transaction.
-pub(crate) async fn put_all(
+pub(crate) async fn put_in_txn(
     connection: &Connection,
     puts: Vec<pb::PutRequest>,
 ) -> Result<(), GrpcError> {
-    let operation = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
-    let success = puts.into_iter().map(operation).collect();
+    let to_request_op =
+        |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let success = puts.into_iter().map(to_request_op).collect();
     let txn = pb::TxnRequest { success, ..Default::default() };
-    connection.unary_bytes("/etcdserverpb.KV/Txn", frame(&txn)).await.map(drop)
+    connection.unary_bytes("/etcdserverpb.KV/Txn", encode_message(&txn)).await.map(drop)
 }
 
-pub(crate) fn random_value(rng: &mut LoadRng, bytes: usize) -> Bytes {
-    let mut value = Vec::with_capacity(bytes + 8);
-    while value.len() < bytes {
+pub(crate) fn random_value(rng: &mut LoadRng, len: usize) -> Bytes {
+    let mut value = Vec::with_capacity(len + 8);
+    while value.len() < len {
         value.extend_from_slice(&rng.next_u64().to_be_bytes());
     }
-    value.truncate(bytes);
+    value.truncate(len);
     Bytes::from(value)
 }

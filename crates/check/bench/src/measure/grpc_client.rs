@@ -1,4 +1,4 @@
-//! Minimal gRPC client on h2 streams, with its own framing.
+//! A minimal gRPC client built directly on `h2`.
 //!
 //! Client and server share the machine's cores, so a cheap client leaves more CPU time for the
 //! server.
@@ -13,7 +13,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
-/// Error of a request.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GrpcError {
     #[error("connection: {0}")]
@@ -35,68 +35,76 @@ pub(crate) struct Endpoint {
     pub(crate) tls: Option<Arc<ClientConfig>>,
 }
 
-/// HTTP/2 connection, which clones share.
+/// A handle to an HTTP/2 connection. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     scheme: &'static str,
     authority: Arc<str>,
-    /// A header that every call sends.
+    /// The name and value of an extra header that is sent with every call.
     metadata: Option<(&'static str, Arc<str>)>,
 }
 
 impl Connection {
-    /// Connects, and drives the connection in a task of this runtime.
+    /// Connects to `endpoint` and spawns a task that drives the connection.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Connection, GrpcError> {
         let socket = TcpStream::connect(&endpoint.address).await?;
         socket.set_nodelay(true)?;
+
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(4 << 20).initial_connection_window_size(64 << 20);
         let authority = endpoint.address.as_str().into();
         let (sender, scheme) = match &endpoint.tls {
             None => {
-                let (sender, work) = builder.handshake::<_, Bytes>(socket).await?;
-                tokio::spawn(work);
+                let (sender, connection_task) = builder.handshake::<_, Bytes>(socket).await?;
+                tokio::spawn(connection_task);
                 (sender, "http")
             }
             Some(config) => {
-                let name = ServerName::try_from("localhost").expect("a legal name");
+                let server_name =
+                    ServerName::try_from("localhost").expect("localhost is a valid DNS name");
                 let stream = tokio_rustls::TlsConnector::from(Arc::clone(config))
-                    .connect(name, socket)
+                    .connect(server_name, socket)
                     .await?;
-                let (sender, work) = builder.handshake::<_, Bytes>(stream).await?;
-                tokio::spawn(work);
+                let (sender, connection_task) = builder.handshake::<_, Bytes>(stream).await?;
+                tokio::spawn(connection_task);
                 (sender, "https")
             }
         };
+
         Ok(Connection { sender, scheme, authority, metadata: None })
     }
 
-    /// Returns a handle to this connection whose calls send a token.
+    /// Returns a handle to this connection that sends an auth token with every call.
     pub(crate) fn with_token(&self, token: &str) -> Connection {
         Connection { metadata: Some(("token", token.into())), ..self.clone() }
     }
 
-    /// Returns a handle to this connection whose streams end while the member has no leader, as
-    /// those of kube-apiserver do.
+    /// Returns a handle to this connection whose streams fail when the member has no leader.
+    /// kube-apiserver opens its watches this way.
     pub(crate) fn requiring_leader(&self) -> Connection {
         Connection { metadata: Some(("hasleader", "true".into())), ..self.clone() }
     }
 
-    /// Sends a unary call.
-    pub(crate) async fn unary<Q: Message, A: Message + Default>(
+    /// Makes a unary call and decodes the response.
+    pub(crate) async fn unary<Req: Message, Resp: Message + Default>(
         &self,
         path: &str,
-        request: &Q,
-    ) -> Result<A, GrpcError> {
-        let body = self.unary_bytes(path, frame(request)).await?;
-        A::decode(body).map_err(|e| GrpcError::Malformed(e.to_string()))
+        request: &Req,
+    ) -> Result<Resp, GrpcError> {
+        let body = self.unary_bytes(path, encode_message(request)).await?;
+        Resp::decode(body).map_err(|error| GrpcError::Malformed(error.to_string()))
     }
 
-    /// Sends a unary call with an encoded request, and returns the encoded reply.
-    pub(crate) async fn unary_bytes(&self, path: &str, framed: Bytes) -> Result<Bytes, GrpcError> {
+    /// Makes a unary call with an already encoded request, and returns the undecoded response.
+    pub(crate) async fn unary_bytes(
+        &self,
+        path: &str,
+        encoded_request: Bytes,
+    ) -> Result<Bytes, GrpcError> {
         let mut stream = self.open_call(path).await?;
-        stream.send(framed, true)?;
+        stream.send(encoded_request, true)?;
+
         let Some(message) = stream.next().await? else {
             return Err(GrpcError::Malformed("no message and no status".into()));
         };
@@ -106,13 +114,14 @@ impl Connection {
         Ok(message)
     }
 
-    /// Opens a streaming call; see [`Call::send`].
-    pub(crate) async fn stream(&self, path: &str) -> Result<Call, GrpcError> {
+    /// Opens a streaming call; see [`GrpcCall::send`].
+    pub(crate) async fn open_stream(&self, path: &str) -> Result<GrpcCall, GrpcError> {
         self.open_call(path).await
     }
 
-    async fn open_call(&self, path: &str) -> Result<Call, GrpcError> {
+    async fn open_call(&self, path: &str) -> Result<GrpcCall, GrpcError> {
         let mut sender = self.sender.clone().ready().await?;
+
         let mut request = Request::builder()
             .method("POST")
             .uri(format!("{}://{}{path}", self.scheme, self.authority))
@@ -121,56 +130,58 @@ impl Connection {
         if let Some((name, value)) = &self.metadata {
             request = request.header(*name, &**value);
         }
-        let request = request.body(()).map_err(|e| GrpcError::Malformed(e.to_string()))?;
-        let (response, send) = sender.send_request(request, false)?;
-        Ok(Call {
+        let request = request.body(()).map_err(|error| GrpcError::Malformed(error.to_string()))?;
+
+        let (response, send_stream) = sender.send_request(request, false)?;
+        Ok(GrpcCall {
             response: Some(response),
-            send,
-            receive: None,
+            send_stream,
+            recv_stream: None,
             chunk: Bytes::new(),
-            partial: BytesMut::new(),
+            partial_message: BytesMut::new(),
         })
     }
 }
 
-/// Call in progress. Dropping it cancels the call.
-pub(crate) struct Call {
+/// A call in progress. Dropping it cancels the call.
+pub(crate) struct GrpcCall {
     response: Option<h2::client::ResponseFuture>,
-    send: h2::SendStream<Bytes>,
-    receive: Option<h2::RecvStream>,
-    /// Last received data that is not split into messages yet.
+    send_stream: h2::SendStream<Bytes>,
+    recv_stream: Option<h2::RecvStream>,
+    /// Received data that has not been split into messages yet.
     chunk: Bytes,
     /// Beginning of a message that spans several chunks.
-    partial: BytesMut,
+    partial_message: BytesMut,
 }
 
-impl Call {
-    /// Sends one message; `last` closes the sending side.
-    pub(crate) fn send(&mut self, framed: Bytes, last: bool) -> Result<(), GrpcError> {
-        Ok(self.send.send_data(framed, last)?)
+impl GrpcCall {
+    /// Sends one message; `is_last` closes the sending side.
+    pub(crate) fn send(&mut self, encoded_request: Bytes, is_last: bool) -> Result<(), GrpcError> {
+        Ok(self.send_stream.send_data(encoded_request, is_last)?)
     }
 
-    /// Returns the next message, or `None` after a successful end.
+    /// Returns the next message, or `None` once the call has completed successfully.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, GrpcError> {
         if let Some(response) = self.response.take() {
             let response = response.await?;
             check_status(response.headers())?;
-            self.receive = Some(response.into_body());
+            self.recv_stream = Some(response.into_body());
         }
-        let Some(receive) = self.receive.as_mut() else {
+        let Some(recv_stream) = self.recv_stream.as_mut() else {
             return Err(GrpcError::Malformed("the call has failed before".into()));
         };
+
         loop {
-            if let Some(message) = split_message(&mut self.partial, &mut self.chunk) {
+            if let Some(message) = split_message(&mut self.partial_message, &mut self.chunk) {
                 return Ok(Some(message));
             }
-            match receive.data().await {
+            match recv_stream.data().await {
                 Some(chunk) => {
                     self.chunk = chunk?;
-                    receive.flow_control().release_capacity(self.chunk.len())?;
+                    recv_stream.flow_control().release_capacity(self.chunk.len())?;
                 }
                 None => {
-                    if let Some(trailers) = receive.trailers().await? {
+                    if let Some(trailers) = recv_stream.trailers().await? {
                         check_status(&trailers)?;
                     }
                     return Ok(None);
@@ -180,48 +191,55 @@ impl Call {
     }
 }
 
-/// Encodes a message with gRPC's prefix of five bytes: not compressed, and its length.
-pub(crate) fn frame<Q: Message>(request: &Q) -> Bytes {
+/// Encodes a message with the five-byte gRPC prefix: the compression flag (off) and the length.
+pub(crate) fn encode_message<Req: Message>(request: &Req) -> Bytes {
     let length = request.encoded_len();
-    let mut framed = BytesMut::with_capacity(length + 5);
-    framed.put_u8(0);
-    framed.put_u32(length as u32);
-    request.encode(&mut framed).expect("the buffer grows");
-    framed.freeze()
+    let mut buffer = BytesMut::with_capacity(length + 5);
+    buffer.put_u8(0);
+    buffer.put_u32(length as u32);
+    request.encode(&mut buffer).expect("the buffer grows as needed");
+    buffer.freeze()
 }
 
 /// Splits off the next complete message. A message within one chunk is not copied.
 ///
 /// When the result is `None`, the chunk is consumed and may be replaced by the next one.
-fn split_message(partial: &mut BytesMut, chunk: &mut Bytes) -> Option<Bytes> {
-    if partial.is_empty()
+fn split_message(partial_message: &mut BytesMut, chunk: &mut Bytes) -> Option<Bytes> {
+    if partial_message.is_empty()
         && let Some(end) = message_end(chunk)
     {
         return Some(chunk.split_to(end).slice(PREFIX_BYTES..));
     }
-    partial.extend_from_slice(chunk);
+
+    partial_message.extend_from_slice(chunk);
     *chunk = Bytes::new();
-    let end = message_end(partial)?;
-    let message = partial.split_to(end).freeze().slice(PREFIX_BYTES..);
+    let end = message_end(partial_message)?;
+    let message = partial_message.split_to(end).freeze().slice(PREFIX_BYTES..);
+
     // Continue with the rest as a chunk, so that its messages need no copy.
-    *chunk = std::mem::take(partial).freeze();
+    *chunk = std::mem::take(partial_message).freeze();
     Some(message)
 }
 
 /// Length of gRPC's prefix: the compression flag, and the message's length.
 const PREFIX_BYTES: usize = 5;
 
+/// Returns the end offset of the first message in `bytes`, or `None` if it is incomplete.
 fn message_end(bytes: &[u8]) -> Option<usize> {
-    let head: [u8; PREFIX_BYTES] = bytes.get(..PREFIX_BYTES)?.try_into().ok()?;
-    let end = PREFIX_BYTES + u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+    let [_, length_bytes @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
+    let end = PREFIX_BYTES + u32::from_be_bytes(length_bytes) as usize;
     (bytes.len() >= end).then_some(end)
 }
 
 fn check_status(headers: &http::HeaderMap) -> Result<(), GrpcError> {
-    let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    match text("grpc-status") {
+    let header_value =
+        |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    match header_value("grpc-status") {
         "" | "0" => Ok(()),
-        code => Err(GrpcError::Status { code: code.into(), message: text("grpc-message").into() }),
+        code => Err(GrpcError::Status {
+            code: code.into(),
+            message: header_value("grpc-message").into(),
+        }),
     }
 }
 
@@ -229,7 +247,7 @@ fn check_status(headers: &http::HeaderMap) -> Result<(), GrpcError> {
 mod tests {
     use super::*;
 
-    fn framed(text: &str) -> Vec<u8> {
+    fn with_grpc_prefix(text: &str) -> Vec<u8> {
         let mut bytes = vec![0];
         bytes.extend((text.len() as u32).to_be_bytes());
         bytes.extend(text.as_bytes());
@@ -237,28 +255,30 @@ mod tests {
     }
 
     #[test]
-    fn cuts_messages_wherever_chunks_end() {
-        let whole = [framed("one"), framed(""), framed("three")].concat();
-        for at in 0..whole.len() {
-            let mut partial = BytesMut::new();
-            let mut found = Vec::new();
-            for part in [&whole[..at], &whole[at..]] {
+    fn split_message_reassembles_messages_across_any_chunk_boundary() {
+        let stream_bytes =
+            [with_grpc_prefix("one"), with_grpc_prefix(""), with_grpc_prefix("three")].concat();
+        for split_offset in 0..stream_bytes.len() {
+            let mut partial_message = BytesMut::new();
+            let mut messages = Vec::new();
+            for part in [&stream_bytes[..split_offset], &stream_bytes[split_offset..]] {
                 let mut chunk = Bytes::copy_from_slice(part);
-                while let Some(message) = split_message(&mut partial, &mut chunk) {
-                    found.push(message);
+                while let Some(message) = split_message(&mut partial_message, &mut chunk) {
+                    messages.push(message);
                 }
                 assert!(chunk.is_empty());
             }
-            assert_eq!(found, ["one", "", "three"], "cut at {at}");
-            assert!(partial.is_empty());
+
+            assert_eq!(messages, ["one", "", "three"], "cut at {split_offset}");
+            assert!(partial_message.is_empty());
         }
     }
 
     #[test]
-    fn frames_a_message() {
+    fn encode_message_prepends_compression_flag_and_length() {
         let request =
             mainstay_proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
-        let bytes = frame(&request);
+        let bytes = encode_message(&request);
         assert_eq!(&bytes[..PREFIX_BYTES], [0, 0, 0, 0, 3]);
         assert_eq!(message_end(&bytes), Some(bytes.len()));
     }

@@ -1,4 +1,4 @@
-//! Load generators: the requests of each kind of load.
+//! The kinds of workload, and a client that generates their requests.
 
 use std::fmt;
 
@@ -6,108 +6,108 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 
-use crate::measure::fanout::Fanout;
-use crate::measure::grpc_client::{Call, Connection, Endpoint, GrpcError, frame};
+use crate::measure::fanout::WatchFanout;
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcCall, GrpcError, encode_message};
 use crate::measure::rng::LoadRng;
 
-/// Kinds of load.
+/// The kind of request that a workload sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum LoadKind {
     /// Put of a random key.
     Put,
     /// Linearizable read of one key.
     Range,
     /// Serializable read of one key.
     RangeSerializable,
-    /// Page from a random key to the end of the prefix.
+    /// Range read with this limit, from a random key to the end of the prefix.
     Page(i64),
-    /// Page from a random key to the end of the prefix, at an older revision.
+    /// Like [`LoadKind::Page`], but at a fixed past revision.
     PagePinned(i64),
-    /// The same as [`Kind::Page`], through RangeStream.
+    /// Like [`LoadKind::Page`], but using `RangeStream`.
     PageStream(i64),
-    /// Count of the whole prefix.
+    /// Count-only read of the whole prefix.
     Count,
-    /// Kubernetes' update: compare the mod revision, then put or read.
+    /// A Kubernetes-style update: put the key if its mod revision is unchanged, otherwise read it.
     Txn,
     /// Keepalives on a separate stream for each client, each with its own lease.
     KeepAlive,
-    /// Events to many watchers; see [`crate::measure::watch_fanout`].
-    Watch(Fanout),
-    /// The Kubernetes mix with this many pods; see [`crate::measure::kube`].
+    /// Puts that are delivered to many watchers; see [`crate::measure::watch_fanout`].
+    Watch(WatchFanout),
+    /// The Kubernetes workload with this many pods; see [`crate::measure::kube`].
     Kube(u64),
-    /// No requests. An operation is one second.
+    /// No requests. Costs are reported per second instead of per operation.
     Idle,
 }
 
-/// Pods of the Kubernetes mix, unless its name has another number.
-pub(crate) const KUBE_PODS: u64 = 10_000;
-/// Pods for each node of the Kubernetes mix.
+/// Default number of pods in the Kubernetes workload. A name such as `kube2000` overrides it.
+pub(crate) const DEFAULT_POD_COUNT: u64 = 10_000;
+/// Number of pods per node in the Kubernetes workload.
 pub(crate) const PODS_PER_NODE: u64 = 10;
 
-impl Kind {
+impl LoadKind {
     /// Parses a name from the command line.
-    pub(crate) fn parse(name: &str) -> Option<Kind> {
+    pub(crate) fn parse(name: &str) -> Option<LoadKind> {
         Some(match name {
-            "put" => Kind::Put,
-            "range" => Kind::Range,
-            "range-serializable" => Kind::RangeSerializable,
-            "page500" => Kind::Page(500),
-            "page1000" => Kind::Page(1000),
-            "page500-pinned" => Kind::PagePinned(500),
-            "page500-stream" => Kind::PageStream(500),
-            "page10000" => Kind::Page(10_000),
-            "page10000-stream" => Kind::PageStream(10_000),
-            "count" => Kind::Count,
-            "txn" => Kind::Txn,
-            "keepalive" => Kind::KeepAlive,
-            "kube" => Kind::Kube(KUBE_PODS),
+            "put" => LoadKind::Put,
+            "range" => LoadKind::Range,
+            "range-serializable" => LoadKind::RangeSerializable,
+            "page500" => LoadKind::Page(500),
+            "page1000" => LoadKind::Page(1000),
+            "page500-pinned" => LoadKind::PagePinned(500),
+            "page500-stream" => LoadKind::PageStream(500),
+            "page10000" => LoadKind::Page(10_000),
+            "page10000-stream" => LoadKind::PageStream(10_000),
+            "count" => LoadKind::Count,
+            "txn" => LoadKind::Txn,
+            "keepalive" => LoadKind::KeepAlive,
+            "kube" => LoadKind::Kube(DEFAULT_POD_COUNT),
             _ if name.starts_with("kube") => {
-                let pods = name.strip_prefix("kube")?.parse().ok();
-                Kind::Kube(pods.filter(|pods| *pods >= PODS_PER_NODE)?)
+                let pod_count = name.strip_prefix("kube")?.parse().ok();
+                LoadKind::Kube(pod_count.filter(|pod_count| *pod_count >= PODS_PER_NODE)?)
             }
             _ => {
                 let fanout = match name.strip_prefix("watchkeys") {
-                    Some(fanout) => Fanout::parse(fanout, true),
-                    None => Fanout::parse(name.strip_prefix("watch")?, false),
+                    Some(fanout) => WatchFanout::parse(fanout, true),
+                    None => WatchFanout::parse(name.strip_prefix("watch")?, false),
                 };
-                Kind::Watch(fanout?)
+                LoadKind::Watch(fanout?)
             }
         })
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for LoadKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Kind::Put => f.write_str("put"),
-            Kind::Range => f.write_str("range"),
-            Kind::RangeSerializable => f.write_str("range-serializable"),
-            Kind::Page(n) => write!(f, "page{n}"),
-            Kind::PagePinned(n) => write!(f, "page{n}-pinned"),
-            Kind::PageStream(n) => write!(f, "page{n}-stream"),
-            Kind::Count => f.write_str("count"),
-            Kind::Txn => f.write_str("txn"),
-            Kind::KeepAlive => f.write_str("keepalive"),
-            Kind::Kube(KUBE_PODS) => f.write_str("kube"),
-            Kind::Kube(pods) => write!(f, "kube{pods}"),
-            Kind::Idle => f.write_str("idle"),
-            Kind::Watch(fanout) => {
-                let name = if fanout.own_key { "watchkeys" } else { "watch" };
+            LoadKind::Put => f.write_str("put"),
+            LoadKind::Range => f.write_str("range"),
+            LoadKind::RangeSerializable => f.write_str("range-serializable"),
+            LoadKind::Page(limit) => write!(f, "page{limit}"),
+            LoadKind::PagePinned(limit) => write!(f, "page{limit}-pinned"),
+            LoadKind::PageStream(limit) => write!(f, "page{limit}-stream"),
+            LoadKind::Count => f.write_str("count"),
+            LoadKind::Txn => f.write_str("txn"),
+            LoadKind::KeepAlive => f.write_str("keepalive"),
+            LoadKind::Kube(DEFAULT_POD_COUNT) => f.write_str("kube"),
+            LoadKind::Kube(pod_count) => write!(f, "kube{pod_count}"),
+            LoadKind::Idle => f.write_str("idle"),
+            LoadKind::Watch(fanout) => {
+                let name = if fanout.has_key_per_watcher { "watchkeys" } else { "watch" };
                 write!(f, "{name}{}s{}", fanout.watchers, fanout.streams)
             }
         }
     }
 }
 
-/// Keys and values that a load uses.
+/// The keys and values on which a workload operates.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Space {
-    /// Number of keys. A key is `k` and 17 digits.
-    pub(crate) keys: u64,
+pub(crate) struct KeySpace {
+    /// Number of keys. Each key consists of `k` followed by 17 digits.
+    pub(crate) key_count: u64,
     /// Length of a value in bytes.
     pub(crate) value_bytes: usize,
-    /// Revision for pinned pages. All keys exist at this revision, and were changed later.
-    pub(crate) pinned: i64,
+    /// The revision at which [`LoadKind::PagePinned`] reads. All keys exist at this revision.
+    pub(crate) pinned_revision: i64,
 }
 
 /// Prefix of all keys.
@@ -115,195 +115,247 @@ pub(crate) const PREFIX: &[u8] = b"k";
 /// Range end of the prefix.
 pub(crate) const PREFIX_END: &[u8] = b"l";
 
-const PUT: &str = "/etcdserverpb.KV/Put";
-pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
-pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
-pub(crate) const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const PUT_PATH: &str = "/etcdserverpb.KV/Put";
+pub(crate) const RANGE_PATH: &str = "/etcdserverpb.KV/Range";
+pub(crate) const TXN_PATH: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const LEASE_GRANT_PATH: &str = "/etcdserverpb.Lease/LeaseGrant";
+const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// Returns the key with number `n`: 18 bytes.
-pub(crate) fn key(n: u64) -> Bytes {
-    Bytes::from(format!("k{n:017}"))
+/// Returns the 18-byte key for `number`.
+pub(crate) fn numbered_key(number: u64) -> Bytes {
+    Bytes::from(format!("k{number:017}"))
 }
 
-/// Source of the requests of one client.
+/// A client that generates the requests of a workload.
 pub(crate) trait Requester: Send + 'static {
-    /// Sends one request, and waits for the reply.
+    /// Sends one request and waits for its response.
     fn send_request(&mut self) -> impl Future<Output = Result<(), GrpcError>> + Send;
 }
 
-/// Client with its own state.
-pub(crate) struct Client {
-    connection: Connection,
-    kind: Kind,
-    space: Space,
-    rng: LoadRng,
-    value: Vec<u8>,
-    /// Keys that only this client updates, with their last known mod revision.
-    own_keys: Vec<(u64, i64)>,
-    turn: usize,
-    /// Open keepalive stream and its lease.
-    lease: Option<(Call, i64)>,
+/// A key that one client updates in the transaction workload.
+#[derive(Clone, Copy)]
+struct TrackedKey {
+    number: u64,
+    /// The last known mod revision, or 0 before the first transaction.
+    mod_revision: i64,
 }
 
-/// Time to live of a lease in the keepalive load, in seconds. Longer than a run.
-const LEASE_SECONDS: i64 = 600;
+/// A client for the workloads in which each operation is a single request.
+pub(crate) struct LoadClient {
+    connection: Connection,
+    kind: LoadKind,
+    key_space: KeySpace,
+    rng: LoadRng,
+    value: Vec<u8>,
+    /// The keys that this client updates in rotation in the transaction workload.
+    txn_keys: Vec<TrackedKey>,
+    /// Index into `txn_keys` of the most recently updated key.
+    txn_key_index: usize,
+    /// The open keepalive stream and the ID of its lease.
+    keep_alive_stream: Option<(GrpcCall, i64)>,
+}
 
-impl Requester for Client {
+/// TTL of the leases in the keepalive workload, long enough to outlast a run.
+const LEASE_TTL_SECONDS: i64 = 600;
+
+impl Requester for LoadClient {
     async fn send_request(&mut self) -> Result<(), GrpcError> {
         match self.kind {
-            Kind::Put => self.put().await,
-            Kind::Range => self.range(false).await,
-            Kind::RangeSerializable => self.range(true).await,
-            Kind::Page(limit) | Kind::PageStream(limit) => self.page(limit, 0).await,
-            Kind::PagePinned(limit) => self.page(limit, self.space.pinned).await,
-            Kind::Count => self.count().await,
-            Kind::Txn => self.txn().await,
-            Kind::KeepAlive => self.keep_alive().await,
-            Kind::Watch(_) | Kind::Kube(_) | Kind::Idle => {
+            LoadKind::Put => self.put_random_key().await,
+            LoadKind::Range => self.read_random_key(false).await,
+            LoadKind::RangeSerializable => self.read_random_key(true).await,
+            LoadKind::Page(limit) | LoadKind::PageStream(limit) => self.read_page(limit, 0).await,
+            LoadKind::PagePinned(limit) => {
+                self.read_page(limit, self.key_space.pinned_revision).await
+            }
+            LoadKind::Count => self.count_keys().await,
+            LoadKind::Txn => self.update_next_key().await,
+            LoadKind::KeepAlive => self.renew_lease().await,
+            LoadKind::Watch(_) | LoadKind::Kube(_) | LoadKind::Idle => {
                 Err(GrpcError::Malformed(format!("{} is no single request", self.kind)))
             }
         }
     }
 }
 
-impl Client {
-    /// Returns client `number` of `of`.
+impl LoadClient {
+    /// Creates one of `client_count` clients. `client_index` seeds its random numbers.
     pub(crate) fn new(
         connection: Connection,
-        kind: Kind,
-        space: Space,
-        number: u64,
-        of: u64,
-    ) -> Client {
-        let mut rng = LoadRng::new(number + 1);
-        let value = (0..space.value_bytes).map(|_| rng.next_u64() as u8).collect();
-        let own = (0..64).map(|i| ((number + i * of) % space.keys, 0)).collect();
-        Client { connection, kind, space, rng, value, own_keys: own, turn: 0, lease: None }
+        kind: LoadKind,
+        key_space: KeySpace,
+        client_index: u64,
+        client_count: u64,
+    ) -> LoadClient {
+        let mut rng = LoadRng::new(client_index + 1);
+        let value = (0..key_space.value_bytes).map(|_| rng.next_u64() as u8).collect();
+        let txn_keys = (0..64)
+            .map(|i| TrackedKey {
+                number: (client_index + i * client_count) % key_space.key_count,
+                mod_revision: 0,
+            })
+            .collect();
+
+        LoadClient {
+            connection,
+            kind,
+            key_space,
+            rng,
+            value,
+            txn_keys,
+            txn_key_index: 0,
+            keep_alive_stream: None,
+        }
     }
 
-    async fn put(&mut self) -> Result<(), GrpcError> {
-        let n = self.rng.below(self.space.keys);
-        let request = pb::PutRequest { key: key(n), value: self.new_value(), ..Default::default() };
-        self.connection.unary_bytes(PUT, frame(&request)).await.map(drop)
+    async fn put_random_key(&mut self) -> Result<(), GrpcError> {
+        let key_number = self.rng.below(self.key_space.key_count);
+        let request = pb::PutRequest {
+            key: numbered_key(key_number),
+            value: self.new_value(),
+            ..Default::default()
+        };
+        self.connection.unary_bytes(PUT_PATH, encode_message(&request)).await.map(drop)
     }
 
-    async fn range(&mut self, serializable: bool) -> Result<(), GrpcError> {
-        let n = self.rng.below(self.space.keys);
-        let request = pb::RangeRequest { key: key(n), serializable, ..Default::default() };
-        self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop)
+    async fn read_random_key(&mut self, serializable: bool) -> Result<(), GrpcError> {
+        let key_number = self.rng.below(self.key_space.key_count);
+        let request =
+            pb::RangeRequest { key: numbered_key(key_number), serializable, ..Default::default() };
+        self.connection.unary_bytes(RANGE_PATH, encode_message(&request)).await.map(drop)
     }
 
-    async fn page(&mut self, limit: i64, revision: i64) -> Result<(), GrpcError> {
-        // Reads like a client that lists all keys page by page: from any key to the end of the
-        // prefix.
-        let n = self.rng.below(self.space.keys);
+    async fn read_page(&mut self, limit: i64, revision: i64) -> Result<(), GrpcError> {
+        // A paginated list requests the range from its current position to the end of the prefix.
+        let key_number = self.rng.below(self.key_space.key_count);
         let request = pb::RangeRequest {
-            key: key(n),
+            key: numbered_key(key_number),
             range_end: Bytes::from_static(PREFIX_END),
             limit,
             revision,
             ..Default::default()
         };
-        if !matches!(self.kind, Kind::PageStream(_)) {
-            return self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop);
+
+        if !matches!(self.kind, LoadKind::PageStream(_)) {
+            return self
+                .connection
+                .unary_bytes(RANGE_PATH, encode_message(&request))
+                .await
+                .map(drop);
         }
-        let mut call = self.connection.stream("/etcdserverpb.KV/RangeStream").await?;
-        call.send(frame(&request), true)?;
+
+        let mut call = self.connection.open_stream("/etcdserverpb.KV/RangeStream").await?;
+        call.send(encode_message(&request), true)?;
         while call.next().await?.is_some() {}
         Ok(())
     }
 
-    async fn count(&mut self) -> Result<(), GrpcError> {
+    async fn count_keys(&mut self) -> Result<(), GrpcError> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(PREFIX),
             range_end: Bytes::from_static(PREFIX_END),
             count_only: true,
             ..Default::default()
         };
-        self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop)
+        self.connection.unary_bytes(RANGE_PATH, encode_message(&request)).await.map(drop)
     }
 
-    async fn txn(&mut self) -> Result<(), GrpcError> {
-        self.turn = (self.turn + 1) % self.own_keys.len();
-        let (n, known) = self.own_keys[self.turn];
-        let put = pb::PutRequest { key: key(n), value: self.new_value(), ..Default::default() };
-        let request =
-            if_unchanged(put.key.clone(), known, pb::request_op::Request::RequestPut(put));
-        let answer = self.connection.unary_bytes(TXN, frame(&request)).await?;
-        let answer =
-            pb::TxnResponse::decode(answer).map_err(|e| GrpcError::Malformed(e.to_string()))?;
-        self.own_keys[self.turn].1 = mod_revision_after(&answer);
+    async fn update_next_key(&mut self) -> Result<(), GrpcError> {
+        self.txn_key_index = (self.txn_key_index + 1) % self.txn_keys.len();
+        let TrackedKey { number, mod_revision } = self.txn_keys[self.txn_key_index];
+        let put = pb::PutRequest {
+            key: numbered_key(number),
+            value: self.new_value(),
+            ..Default::default()
+        };
+        let request = txn_if_unchanged(
+            put.key.clone(),
+            mod_revision,
+            pb::request_op::Request::RequestPut(put),
+        );
+
+        let response: pb::TxnResponse = self.connection.unary(TXN_PATH, &request).await?;
+        self.txn_keys[self.txn_key_index].mod_revision = mod_revision_after(&response);
         Ok(())
     }
 
-    async fn keep_alive(&mut self) -> Result<(), GrpcError> {
+    async fn renew_lease(&mut self) -> Result<(), GrpcError> {
         // After an error, the next request opens a new stream with a new lease.
-        let (mut call, id) = match self.lease.take() {
-            Some(open) => open,
+        let (mut call, id) = match self.keep_alive_stream.take() {
+            Some(open_stream) => open_stream,
             None => {
-                let grant = pb::LeaseGrantRequest { ttl: LEASE_SECONDS, ..Default::default() };
-                let granted: pb::LeaseGrantResponse = self.connection.unary(GRANT, &grant).await?;
-                (self.connection.stream(KEEP_ALIVE).await?, granted.id)
+                let grant = pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, ..Default::default() };
+                let grant_response: pb::LeaseGrantResponse =
+                    self.connection.unary(LEASE_GRANT_PATH, &grant).await?;
+                (self.connection.open_stream(KEEP_ALIVE_PATH).await?, grant_response.id)
             }
         };
-        call.send(frame(&pb::LeaseKeepAliveRequest { id }), false)?;
-        let answer = call.next().await?;
-        let answer = answer.ok_or_else(|| GrpcError::Malformed("the stream ended".into()))?;
-        let answer = pb::LeaseKeepAliveResponse::decode(answer)
-            .map_err(|e| GrpcError::Malformed(e.to_string()))?;
-        if answer.ttl <= 0 {
+
+        call.send(encode_message(&pb::LeaseKeepAliveRequest { id }), false)?;
+        let message =
+            call.next().await?.ok_or_else(|| GrpcError::Malformed("the stream ended".into()))?;
+        let response = pb::LeaseKeepAliveResponse::decode(message)
+            .map_err(|error| GrpcError::Malformed(error.to_string()))?;
+        if response.ttl <= 0 {
             return Err(GrpcError::Malformed(format!("lease {id:x} is gone")));
         }
-        self.lease = Some((call, id));
+
+        self.keep_alive_stream = Some((call, id));
         Ok(())
     }
 
+    /// Returns a new value. Only its first eight bytes are regenerated, which saves CPU time.
     fn new_value(&mut self) -> Bytes {
-        let fresh = self.rng.next_u64().to_be_bytes();
-        let n = fresh.len().min(self.value.len());
-        self.value[..n].copy_from_slice(&fresh[..n]);
+        let random_bytes = self.rng.next_u64().to_be_bytes();
+        let prefix_len = random_bytes.len().min(self.value.len());
+        self.value[..prefix_len].copy_from_slice(&random_bytes[..prefix_len]);
         Bytes::copy_from_slice(&self.value)
     }
 }
 
 /// Returns the server's current revision.
-pub(crate) async fn revision(endpoint: &Endpoint) -> Result<i64, GrpcError> {
+pub(crate) async fn fetch_revision(endpoint: &Endpoint) -> Result<i64, GrpcError> {
     let connection = Connection::open(endpoint).await?;
-    let request = pb::RangeRequest { key: key(0), ..Default::default() };
-    let answer: pb::RangeResponse = connection.unary(RANGE, &request).await?;
-    Ok(answer.header.map_or(0, |h| h.revision))
+    let request = pb::RangeRequest { key: numbered_key(0), ..Default::default() };
+    let response: pb::RangeResponse = connection.unary(RANGE_PATH, &request).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
-/// Returns kube-apiserver's transaction: `change` if the key has mod revision `known`, else a read.
-pub(crate) fn if_unchanged(
+/// Builds the transaction that kube-apiserver uses for writes: it applies `change` if the key's mod
+/// revision is `expected_revision`, and otherwise reads the key.
+pub(crate) fn txn_if_unchanged(
     key: Bytes,
-    known: i64,
+    expected_revision: i64,
     change: pb::request_op::Request,
 ) -> pb::TxnRequest {
     use pb::{compare, request_op};
+
     let compare = pb::Compare {
         result: compare::CompareResult::Equal as i32,
         target: compare::CompareTarget::Mod as i32,
         key: key.clone(),
-        target_union: Some(compare::TargetUnion::ModRevision(known)),
+        target_union: Some(compare::TargetUnion::ModRevision(expected_revision)),
         ..Default::default()
     };
-    let get = pb::RangeRequest { key, ..Default::default() };
+    let read_request = pb::RangeRequest { key, ..Default::default() };
+
     pb::TxnRequest {
         compare: vec![compare],
         success: vec![pb::RequestOp { request: Some(change) }],
-        failure: vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(get)) }],
+        failure: vec![pb::RequestOp {
+            request: Some(request_op::Request::RequestRange(read_request)),
+        }],
     }
 }
 
-/// Returns the key's mod revision after a transaction of [`if_unchanged`].
-pub(crate) fn mod_revision_after(answer: &pb::TxnResponse) -> i64 {
-    if answer.succeeded {
-        return answer.header.as_ref().map_or(0, |h| h.revision);
+/// Extracts the key's current mod revision from the response to a [`txn_if_unchanged`] request.
+pub(crate) fn mod_revision_after(response: &pb::TxnResponse) -> i64 {
+    if response.succeeded {
+        return response.header.as_ref().map_or(0, |header| header.revision);
     }
-    let read = answer.responses.first().and_then(|r| r.response.as_ref());
-    match read {
+
+    let read_response = response.responses.first().and_then(|op| op.response.as_ref());
+    match read_response {
         Some(pb::response_op::Response::ResponseRange(range)) => {
             range.kvs.first().map_or(0, |kv| kv.mod_revision)
         }

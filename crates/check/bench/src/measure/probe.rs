@@ -1,4 +1,4 @@
-//! Probes with a thousand requests per second, which show how long a slow call delays others.
+//! Latency probes: a steady stream of small requests that shows how much a slow call delays others.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -7,197 +7,220 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, frame};
-use crate::measure::loads::key;
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, encode_message};
+use crate::measure::loads::numbered_key;
+use crate::measure::metrics::TimeSpan;
 use crate::measure::report::print_line;
 use crate::measure::request_schedule::RequestSchedule;
 
-/// Rate of each kind of probe, per second.
-const RATE: f64 = 1000.0;
-/// Maximum number of probes of one kind in flight. Further ones wait, which counts as latency.
-const IN_FLIGHT: usize = 64;
-/// Duration of the probes before the call, which shows the machine's normal latency.
+/// Request rate of each probe.
+const REQUESTS_PER_SECOND: f64 = 1000.0;
+/// Maximum number of in-flight requests per probe. Time spent waiting for a slot counts as latency.
+const IN_FLIGHT_MAX: usize = 64;
+/// How long the machine's normal latency is measured before HashKV is called.
 const BASELINE_TIME: Duration = Duration::from_secs(1);
-/// Maximum latency of the probes before the call starts. Otherwise a server that still recovers
-/// from its start would seem to be delayed by the call.
+/// Latency must drop to this level before HashKV is called. Otherwise delays caused by the server's
+/// startup would be attributed to HashKV.
 const IDLE_LATENCY_MAX: Duration = Duration::from_millis(50);
-/// Timeout of the wait for low latency.
+/// How long to wait for the latency to drop to [`IDLE_LATENCY_MAX`].
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout of the call.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum duration of the probes.
+const HASH_KV_TIMEOUT: Duration = Duration::from_secs(120);
+/// A probe stops sending after this time, even if it has not been stopped.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(900);
-/// gRPC code of a request that timed out in the server (UNAVAILABLE).
+/// The gRPC status code of a request that timed out in the server.
 const UNAVAILABLE: &str = "14";
 
-/// Results of the probes: reads, then puts.
+/// The duration of a HashKV call, and the worst probe latencies before and during it.
 pub(crate) struct HashKvLatency {
-    /// Duration of HashKV.
-    pub(crate) hash: Duration,
-    /// Longest latency before the call, from a probe's intended start to its reply.
-    pub(crate) quiet: [Duration; 2],
-    /// Longest latency of probes that were waiting during the call.
-    pub(crate) during: [Duration; 2],
+    pub(crate) call_duration: Duration,
+    pub(crate) max_read_before: Duration,
+    pub(crate) max_put_before: Duration,
+    pub(crate) max_read_during: Duration,
+    pub(crate) max_put_during: Duration,
 }
 
-/// Probes reads and puts in an open loop while one HashKV runs.
+/// Measures the latency of reads and puts, in an open loop, during one HashKV call.
 pub(crate) async fn probe_hash_kv(endpoint: &Endpoint) -> Result<HashKvLatency, GrpcError> {
-    let reads = Probes::start(endpoint, false).await?;
-    let puts = Probes::start(endpoint, true).await?;
+    let read_probe = LatencyProbe::start(endpoint, ProbeKind::Read).await?;
+    let put_probe = LatencyProbe::start(endpoint, ProbeKind::Put).await?;
     let connection = Connection::open(endpoint).await?;
-    let quiet = wait_until_idle([&reads, &puts]).await;
-    let called = Instant::now();
+    let baseline_span = wait_until_idle([&read_probe, &put_probe]).await;
+
+    let call_start = Instant::now();
     let request = pb::HashKvRequest::default();
-    let answer = connection.unary("/etcdserverpb.Maintenance/HashKV", &request);
-    let answer: pb::HashKvResponse = match tokio::time::timeout(CALL_TIMEOUT, answer).await {
-        Ok(answer) => answer?,
-        Err(_) => return Err(GrpcError::Malformed(format!("no answer within {CALL_TIMEOUT:?}"))),
+    let call = connection.unary("/etcdserverpb.Maintenance/HashKV", &request);
+    let Ok(result) = tokio::time::timeout(HASH_KV_TIMEOUT, call).await else {
+        return Err(GrpcError::Malformed(format!("no answer within {HASH_KV_TIMEOUT:?}")));
     };
-    let answered = Instant::now();
-    // Replies to probes that began during the call may arrive after it.
+    let response: pb::HashKvResponse = result?;
+    let call_span = TimeSpan::since(call_start);
+
+    // Probe requests that were sent during the call may complete after it.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    print_line(&format!("HashKV {:08x} at revision {}", answer.hash, answer.hash_revision));
-    let reads = reads.stop()?;
-    let puts = puts.stop()?;
-    let during = (called, answered);
+    print_line(&format!("HashKV {:08x} at revision {}", response.hash, response.hash_revision));
+
+    let read_samples = read_probe.stop()?;
+    let put_samples = put_probe.stop()?;
     Ok(HashKvLatency {
-        hash: answered - called,
-        quiet: [latency_max(&reads, quiet), latency_max(&puts, quiet)],
-        during: [latency_max(&reads, during), latency_max(&puts, during)],
+        call_duration: call_span.duration(),
+        max_read_before: max_latency(&read_samples, baseline_span),
+        max_put_before: max_latency(&put_samples, baseline_span),
+        max_read_during: max_latency(&read_samples, call_span),
+        max_put_during: max_latency(&put_samples, call_span),
     })
 }
 
-/// Waits until the latency of the probes is low, and returns the last checked span.
-async fn wait_until_idle(probes: [&Probes; 2]) -> (Instant, Instant) {
+/// Waits for up to [`IDLE_TIMEOUT`] until both probes see low latency. Returns the last time span
+/// that was checked.
+async fn wait_until_idle(probes: [&LatencyProbe; 2]) -> TimeSpan {
     let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
-        let from = Instant::now();
+        let start = Instant::now();
         tokio::time::sleep(BASELINE_TIME).await;
-        let span = (from, Instant::now());
-        let is_idle = probes.iter().all(|probes| {
-            let seen = probes.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            has_low_latency(&seen.latencies, span)
+        let span = TimeSpan::since(start);
+
+        let is_idle = probes.iter().all(|probe| {
+            let log = probe.log.lock().unwrap_or_else(PoisonError::into_inner);
+            has_low_latency(&log.samples, span)
         });
-        if is_idle || span.1 > deadline {
+        if is_idle || span.end > deadline {
             return span;
         }
     }
 }
 
-/// Returns whether the replies in a span were fast, and not too few.
-fn has_low_latency(waits: &[(Instant, Instant)], (from, to): (Instant, Instant)) -> bool {
-    let wanted = ((to - from).as_secs_f64() * RATE / 2.0) as usize;
-    let answered = waits.iter().filter(|(_, answered)| (from..to).contains(answered)).count();
-    answered >= wanted && latency_max(waits, (from, to)) <= IDLE_LATENCY_MAX
+/// Returns whether at least half of the expected responses arrived in `span` and none was slow.
+/// The count matters because a stalled server produces no samples at all.
+fn has_low_latency(samples: &[TimeSpan], span: TimeSpan) -> bool {
+    let min_responses = (span.seconds() * REQUESTS_PER_SECOND / 2.0) as usize;
+    let response_count = samples.iter().filter(|sample| span.contains(sample.end)).count();
+    response_count >= min_responses && max_latency(samples, span) <= IDLE_LATENCY_MAX
 }
 
-/// Returns the longest latency of the probes that were waiting at any time in `from..to`.
-pub(crate) fn latency_max(
-    waits: &[(Instant, Instant)],
-    (from, to): (Instant, Instant),
-) -> Duration {
-    waits
+/// Returns the highest latency among the requests that were pending at any point in `span`.
+pub(crate) fn max_latency(samples: &[TimeSpan], span: TimeSpan) -> Duration {
+    samples
         .iter()
-        .filter(|(meant, answered)| *meant < to && *answered > from)
-        // The part of a wait before the span does not count.
-        .map(|(meant, answered)| *answered - (*meant).max(from))
+        .filter(|sample| sample.start < span.end && sample.end > span.start)
+        // Time spent waiting before the span does not count.
+        .map(|sample| sample.end - sample.start.max(span.start))
         .max()
         .unwrap_or_default()
 }
 
-/// Returns the latency that the share `part` of the probes in `from..to` does not exceed.
-pub(crate) fn quantile(
-    waits: &[(Instant, Instant)],
-    (from, to): (Instant, Instant),
-    part: f64,
-) -> Duration {
-    let meant = waits.iter().filter(|(meant, _)| (from..to).contains(meant));
-    let mut sorted: Vec<Duration> = meant.map(|(meant, answered)| *answered - *meant).collect();
-    sorted.sort_unstable();
-    let at = (sorted.len() as f64 * part).ceil() as usize;
-    sorted.get(at.max(1) - 1).copied().unwrap_or_default()
+/// Returns a latency quantile, such as 0.99, of the requests that were scheduled in `span`.
+pub(crate) fn latency_quantile(samples: &[TimeSpan], span: TimeSpan, quantile: f64) -> Duration {
+    let mut latencies: Vec<Duration> = samples
+        .iter()
+        .filter(|sample| span.contains(sample.start))
+        .map(|sample| sample.duration())
+        .collect();
+    latencies.sort_unstable();
+
+    let rank = (latencies.len() as f64 * quantile).ceil() as usize;
+    latencies.get(rank.max(1) - 1).copied().unwrap_or_default()
 }
 
-/// Running probes of one kind.
-pub(crate) struct Probes {
+/// The request that a probe sends.
+#[derive(Clone, Copy)]
+pub(crate) enum ProbeKind {
+    Read,
+    Put,
+}
+
+/// Background tasks that repeat one request at a fixed rate and record its latency.
+pub(crate) struct LatencyProbe {
     tasks: Vec<tokio::task::JoinHandle<()>>,
-    seen: Arc<Mutex<ProbeLog>>,
+    log: Arc<Mutex<ProbeLog>>,
 }
 
 #[derive(Default)]
 struct ProbeLog {
-    /// Intended start and reply time of each probe.
-    latencies: Vec<(Instant, Instant)>,
-    /// Number of probes that timed out in the server.
-    timed_out: u64,
-    failed: Option<GrpcError>,
+    /// The time span of each request, from its scheduled start to its response.
+    samples: Vec<TimeSpan>,
+    /// Number of requests that timed out in the server.
+    timeout_count: u64,
+    error: Option<GrpcError>,
 }
 
-impl Probes {
-    /// Starts probes with puts or with reads.
-    pub(crate) async fn start(endpoint: &Endpoint, put: bool) -> Result<Probes, GrpcError> {
+impl LatencyProbe {
+    /// Starts sending requests on a new connection.
+    pub(crate) async fn start(
+        endpoint: &Endpoint,
+        kind: ProbeKind,
+    ) -> Result<LatencyProbe, GrpcError> {
         let connection = Connection::open(endpoint).await?;
-        let schedule = RequestSchedule::start(RATE, Instant::now() + PROBE_TIME_MAX)?;
-        let seen = Arc::new(Mutex::new(ProbeLog::default()));
-        let (path, framed) = request(put);
-        let tasks = (0..IN_FLIGHT)
+        let schedule =
+            RequestSchedule::start(REQUESTS_PER_SECOND, Instant::now() + PROBE_TIME_MAX)?;
+        let log = Arc::new(Mutex::new(ProbeLog::default()));
+        let (path, encoded_request) = probe_request(kind);
+
+        let tasks = (0..IN_FLIGHT_MAX)
             .map(|_| {
                 let connection = connection.clone();
                 let schedule = Arc::clone(&schedule);
-                let seen = Arc::clone(&seen);
-                let framed = framed.clone();
-                tokio::spawn(probe(connection, schedule, seen, path, framed))
+                let log = Arc::clone(&log);
+                let encoded_request = encoded_request.clone();
+                tokio::spawn(send_probe_requests(connection, schedule, log, path, encoded_request))
             })
             .collect();
-        Ok(Probes { tasks, seen })
+        Ok(LatencyProbe { tasks, log })
     }
 
-    /// Stops the probes. Returns the intended start and the reply time of each one.
-    pub(crate) fn stop(self) -> Result<Vec<(Instant, Instant)>, GrpcError> {
-        self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.timed_out > 0 {
+    /// Stops the probe and returns the time span of each completed request.
+    pub(crate) fn stop(self) -> Result<Vec<TimeSpan>, GrpcError> {
+        for task in &self.tasks {
+            task.abort();
+        }
+
+        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        if log.timeout_count > 0 {
             print_line(&format!(
                 "{} probes were given up by the server; their wait counts",
-                seen.timed_out
+                log.timeout_count
             ));
         }
-        match seen.failed.take() {
+
+        match log.error.take() {
             Some(error) => Err(error),
-            None => Ok(std::mem::take(&mut seen.latencies)),
+            None => Ok(std::mem::take(&mut log.samples)),
         }
     }
 }
 
-fn request(put: bool) -> (&'static str, Bytes) {
-    if put {
-        let request =
-            pb::PutRequest { key: "probe".into(), value: "x".into(), ..Default::default() };
-        ("/etcdserverpb.KV/Put", frame(&request))
-    } else {
-        let request = pb::RangeRequest { key: key(1), ..Default::default() };
-        ("/etcdserverpb.KV/Range", frame(&request))
+/// Returns the method path and the encoded request for a probe.
+fn probe_request(kind: ProbeKind) -> (&'static str, Bytes) {
+    match kind {
+        ProbeKind::Put => {
+            let request =
+                pb::PutRequest { key: "probe".into(), value: "x".into(), ..Default::default() };
+            ("/etcdserverpb.KV/Put", encode_message(&request))
+        }
+        ProbeKind::Read => {
+            let request = pb::RangeRequest { key: numbered_key(1), ..Default::default() };
+            ("/etcdserverpb.KV/Range", encode_message(&request))
+        }
     }
 }
 
-async fn probe(
+async fn send_probe_requests(
     connection: Connection,
     schedule: Arc<RequestSchedule>,
-    seen: Arc<Mutex<ProbeLog>>,
+    log: Arc<Mutex<ProbeLog>>,
     path: &str,
-    framed: Bytes,
+    encoded_request: Bytes,
 ) {
-    while let Some(meant) = schedule.next().await {
-        let result = connection.unary_bytes(path, framed.clone()).await;
-        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+    while let Some(scheduled_at) = schedule.next().await {
+        let result = connection.unary_bytes(path, encoded_request.clone()).await;
+        let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
         match result {
-            Ok(_) => seen.latencies.push((meant, Instant::now())),
+            Ok(_) => log.samples.push(TimeSpan::since(scheduled_at)),
             Err(GrpcError::Status { code, .. }) if code == UNAVAILABLE => {
-                seen.timed_out += 1;
-                seen.latencies.push((meant, Instant::now()));
+                log.timeout_count += 1;
+                log.samples.push(TimeSpan::since(scheduled_at));
             }
             Err(error) => {
-                seen.failed = Some(error);
+                log.error = Some(error);
                 return;
             }
         }
@@ -208,39 +231,51 @@ async fn probe(
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_wait_counts_where_it_overlaps() {
-        let zero = Instant::now();
-        let at = |ms| zero + Duration::from_millis(ms);
-        let waits = [(at(0), at(5)), (at(90), at(130)), (at(150), at(160)), (at(195), at(260))];
-        let ms = |from, to| latency_max(&waits, (at(from), at(to))).as_millis();
-        assert_eq!(ms(100, 190), 30);
-        assert_eq!(ms(100, 200), 65);
-        assert_eq!(ms(0, 80), 5);
-        assert_eq!(ms(300, 400), 0);
+    /// Returns a function that builds time spans from millisecond offsets to a common epoch.
+    fn span_builder() -> impl Fn(u64, u64) -> TimeSpan {
+        let epoch = Instant::now();
+        move |start_ms, end_ms| TimeSpan {
+            start: epoch + Duration::from_millis(start_ms),
+            end: epoch + Duration::from_millis(end_ms),
+        }
     }
 
     #[test]
-    fn a_quantile_is_of_what_was_meant_for_the_span() {
-        let zero = Instant::now();
-        let at = |ms| zero + Duration::from_millis(ms);
-        let waits: Vec<_> = (0..1000).map(|n| (at(n), at(n + n))).collect();
-        let ms = |from, to, part| quantile(&waits, (at(from), at(to)), part).as_millis();
-        assert_eq!(ms(0, 1000, 0.999), 998);
-        assert_eq!(ms(0, 100, 0.99), 98);
-        assert_eq!(ms(0, 100, 1.0), 99);
-        assert_eq!(ms(2000, 3000, 0.5), 0);
+    fn max_latency_considers_only_samples_overlapping_span() {
+        let span_ms = span_builder();
+        let samples = [span_ms(0, 5), span_ms(90, 130), span_ms(150, 160), span_ms(195, 260)];
+        let max_latency_ms = |start, end| max_latency(&samples, span_ms(start, end)).as_millis();
+
+        assert_eq!(max_latency_ms(100, 190), 30);
+        assert_eq!(max_latency_ms(100, 200), 65);
+        assert_eq!(max_latency_ms(0, 80), 5);
+        assert_eq!(max_latency_ms(300, 400), 0);
     }
 
     #[test]
-    fn silence_is_not_calm() {
-        let zero = Instant::now();
-        let at = |ms| zero + Duration::from_millis(ms);
-        let span = (at(0), at(100));
-        let even: Vec<_> = (0..99).map(|ms| (at(ms), at(ms + 1))).collect();
-        assert!(has_low_latency(&even, span));
-        assert!(!has_low_latency(&even[..40], span), "half of them are missing");
-        let slow: Vec<_> = (0..99).map(|ms| (at(ms), at(ms.max(60)))).collect();
-        assert!(!has_low_latency(&slow, span), "the first waited for 60 ms");
+    fn latency_quantile_considers_only_samples_scheduled_in_span() {
+        let span_ms = span_builder();
+        let samples: Vec<_> = (0..1000).map(|ms| span_ms(ms, ms + ms)).collect();
+        let quantile_ms = |start, end, quantile| {
+            latency_quantile(&samples, span_ms(start, end), quantile).as_millis()
+        };
+
+        assert_eq!(quantile_ms(0, 1000, 0.999), 998);
+        assert_eq!(quantile_ms(0, 100, 0.99), 98);
+        assert_eq!(quantile_ms(0, 100, 1.0), 99);
+        assert_eq!(quantile_ms(2000, 3000, 0.5), 0);
+    }
+
+    #[test]
+    fn has_low_latency_rejects_missing_or_slow_responses() {
+        let span_ms = span_builder();
+        let span = span_ms(0, 100);
+
+        let fast_samples: Vec<_> = (0..99).map(|ms| span_ms(ms, ms + 1)).collect();
+        assert!(has_low_latency(&fast_samples, span));
+        assert!(!has_low_latency(&fast_samples[..40], span), "most responses are missing");
+
+        let slow_samples: Vec<_> = (0..99).map(|ms| span_ms(ms, ms.max(60))).collect();
+        assert!(!has_low_latency(&slow_samples, span), "the first request took 60 ms");
     }
 }

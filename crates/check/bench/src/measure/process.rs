@@ -1,4 +1,4 @@
-//! Reads the kernel's statistics of processes and of the machine.
+//! Reads per-process and system-wide statistics from the kernel.
 
 use std::fs;
 use std::os::linux::fs::MetadataExt as _;
@@ -8,81 +8,86 @@ use nix::sys::stat::{major, minor};
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
-/// Bytes of a MB in the tables.
+/// Bytes per megabyte. All reports use decimal units.
 pub(crate) const MB: f64 = 1e6;
 
-/// Counters of one process.
+/// The resource usage of a process.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reading {
-    /// CPU time of all threads, also of those that ended, in nanoseconds.
+pub(crate) struct ProcessStats {
+    /// CPU time of all threads, including exited ones, in nanoseconds.
     pub(crate) cpu_ns: u64,
     /// Resident memory in bytes.
     pub(crate) rss: u64,
-    /// Resident memory without file pages, in bytes.
+    /// Resident memory excluding file-backed pages, in bytes.
     pub(crate) rss_anon: u64,
     /// Highest value of `rss` so far, in bytes.
     pub(crate) rss_peak: u64,
-    /// Bytes written towards the disk.
-    pub(crate) written: u64,
+    /// Bytes that the process has caused to be written to storage.
+    pub(crate) written_bytes: u64,
 }
 
-/// Reads the counters of a process; zeros if it has ended.
-pub(crate) fn read(pid: u32) -> Reading {
+/// Reads the resource usage of a process. Returns zeros if the process does not exist.
+pub(crate) fn read_stats(pid: u32) -> ProcessStats {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    Reading {
+    let io_stats = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    ProcessStats {
         cpu_ns: cpu_ns(pid),
-        rss: field(&status, "VmRSS:") * 1024,
-        rss_anon: field(&status, "RssAnon:") * 1024,
-        rss_peak: field(&status, "VmHWM:") * 1024,
-        written: field(&io, "write_bytes:"),
+        rss: parse_field(&status, "VmRSS:") * 1024,
+        rss_anon: parse_field(&status, "RssAnon:") * 1024,
+        rss_peak: parse_field(&status, "VmHWM:") * 1024,
+        written_bytes: parse_field(&io_stats, "write_bytes:"),
     }
 }
 
-/// Sums the counters of several processes.
-pub(crate) fn read_all(pids: &[u32]) -> Reading {
-    pids.iter().map(|pid| read(*pid)).fold(Reading::default(), |sum, one| Reading {
-        cpu_ns: sum.cpu_ns + one.cpu_ns,
-        rss: sum.rss + one.rss,
-        rss_anon: sum.rss_anon + one.rss_anon,
-        rss_peak: sum.rss_peak + one.rss_peak,
-        written: sum.written + one.written,
+/// Returns the combined resource usage of several processes.
+pub(crate) fn read_total_stats(pids: &[u32]) -> ProcessStats {
+    pids.iter().map(|pid| read_stats(*pid)).fold(ProcessStats::default(), |sum, stats| {
+        ProcessStats {
+            cpu_ns: sum.cpu_ns + stats.cpu_ns,
+            rss: sum.rss + stats.rss,
+            rss_anon: sum.rss_anon + stats.rss_anon,
+            rss_peak: sum.rss_peak + stats.rss_peak,
+            written_bytes: sum.written_bytes + stats.written_bytes,
+        }
     })
 }
 
-/// Returns the bytes written to the disk that holds `directory` since the machine started, by all
-/// processes; 0 if the disk is unknown. The counter of a single process is less exact: it includes
-/// whole folios of the page cache, even if only a few bytes changed.
+/// Returns the bytes that all processes have written since boot to the disk containing `directory`,
+/// or 0 if the disk is unknown.
+///
+/// This is more accurate than the per-process counter, which counts whole page cache folios even if
+/// only a few bytes changed.
 pub(crate) fn disk_bytes_written(directory: &Path) -> u64 {
-    let Ok(there) = fs::metadata(directory) else { return 0 };
-    let major = major(there.st_dev());
-    let minor = minor(there.st_dev());
+    let Ok(metadata) = fs::metadata(directory) else { return 0 };
+    let major = major(metadata.st_dev());
+    let minor = minor(metadata.st_dev());
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
-    sectors_written(&stat.unwrap_or_default()) * 512
+    parse_sectors_written(&stat.unwrap_or_default()) * 512
 }
 
-/// Returns the seventh figure of a block device's statistics.
-fn sectors_written(stat: &str) -> u64 {
+/// Extracts the number of written sectors, the seventh field of a block device's `stat` file.
+fn parse_sectors_written(stat: &str) -> u64 {
     stat.split_whitespace().nth(6).and_then(|sectors| sectors.parse().ok()).unwrap_or(0)
 }
 
 /// Reads the CPU clock of a process in nanoseconds. `/proc/PID/stat` only has ticks of 10 ms.
 fn cpu_ns(pid: u32) -> u64 {
-    let clock = i32::try_from(pid).ok().and_then(|p| clock_getcpuclockid(Pid::from_raw(p)).ok());
-    let time = clock.and_then(|c: ClockId| c.now().ok());
-    time.map_or(0, |t| (t.tv_sec() as u64) * 1_000_000_000 + t.tv_nsec() as u64)
+    let clock =
+        i32::try_from(pid).ok().and_then(|pid| clock_getcpuclockid(Pid::from_raw(pid)).ok());
+    let Some(cpu_time) = clock.and_then(|clock: ClockId| clock.now().ok()) else { return 0 };
+    (cpu_time.tv_sec() as u64) * 1_000_000_000 + cpu_time.tv_nsec() as u64
 }
 
-/// Returns the time that all CPUs together were busy since the machine started, in nanoseconds.
+/// Returns the total busy time of all CPUs since boot, in nanoseconds.
 pub(crate) fn machine_busy_ns() -> u64 {
-    busy_ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()) * 10_000_000
+    parse_busy_ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()) * 10_000_000
 }
 
-/// Sums user, nice, system, interrupt and stolen time. Idle time and waits for a disk do not count.
-fn busy_ticks(stat: &str) -> u64 {
-    let Some(line) = stat.lines().find_map(|l| l.strip_prefix("cpu ")) else { return 0 };
-    let ticks: Vec<u64> = line.split_whitespace().filter_map(|t| t.parse().ok()).collect();
-    [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum()
+/// Sums the user, nice, system, irq, softirq and steal ticks, leaving out idle and iowait.
+fn parse_busy_ticks(stat: &str) -> u64 {
+    let Some(line) = stat.lines().find_map(|line| line.strip_prefix("cpu ")) else { return 0 };
+    let ticks: Vec<u64> = line.split_whitespace().filter_map(|value| value.parse().ok()).collect();
+    [0, 1, 2, 5, 6, 7].iter().filter_map(|column| ticks.get(*column)).sum()
 }
 
 /// Returns the machine's load averages as text.
@@ -91,8 +96,8 @@ pub(crate) fn load_average() -> String {
     text.split(' ').take(3).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the number behind `name` at the start of a line, or 0.
-pub(crate) fn field(text: &str, name: &str) -> u64 {
+/// Returns the number that follows `name` at the start of a line, or 0 if there is none.
+pub(crate) fn parse_field(text: &str, name: &str) -> u64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)
@@ -103,29 +108,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_this_process() {
-        let me = read(std::process::id());
-        assert!(me.cpu_ns > 0);
-        assert!(me.rss_anon > 0 && me.rss >= me.rss_anon && me.rss_peak >= me.rss);
+    fn read_stats_reports_cpu_and_memory_of_current_process() {
+        let stats = read_stats(std::process::id());
+        assert!(stats.cpu_ns > 0);
+        assert!(stats.rss_anon > 0 && stats.rss >= stats.rss_anon && stats.rss_peak >= stats.rss);
     }
 
     #[test]
-    fn a_disk_counts_sectors() {
+    fn parse_sectors_written_reads_seventh_field() {
         let stat =
             "  713305    42828 26361970  1126709  1972094   287452 154974216  1902453  1 2 3\n";
-        assert_eq!(sectors_written(stat), 154_974_216);
-        assert_eq!(sectors_written(""), 0);
+        assert_eq!(parse_sectors_written(stat), 154_974_216);
+        assert_eq!(parse_sectors_written(""), 0);
     }
 
     #[test]
-    fn missing_processes_have_zero_counters() {
-        assert_eq!(read(u32::MAX).cpu_ns, 0);
-        assert_eq!(read(u32::MAX).rss, 0);
+    fn read_stats_returns_zeros_for_missing_process() {
+        assert_eq!(read_stats(u32::MAX).cpu_ns, 0);
+        assert_eq!(read_stats(u32::MAX).rss, 0);
     }
 
     #[test]
-    fn idle_and_waiting_are_not_busy() {
-        assert_eq!(busy_ticks("cpu  1 2 4 1000 2000 8 16 32 64 128\ncpu0 9 9"), 63);
-        assert_eq!(busy_ticks(""), 0);
+    fn parse_busy_ticks_excludes_idle_and_iowait() {
+        assert_eq!(parse_busy_ticks("cpu  1 2 4 1000 2000 8 16 32 64 128\ncpu0 9 9"), 63);
+        assert_eq!(parse_busy_ticks(""), 0);
     }
 }

@@ -5,205 +5,237 @@ use std::io::Write as _;
 
 use anyhow::bail;
 
-use crate::measure::loads::Kind;
-use crate::measure::rows::Row;
+use crate::measure::loads::LoadKind;
+use crate::measure::rows::BenchRow;
 use crate::measure::runner::RowResult;
 use crate::measure::stats::{Side, median, ratio, spread_percent};
 
-/// Threads with a smaller share of their side's CPU time get no line.
+/// Threads that use less than this fraction of their side's CPU time are omitted from the report.
 const THREAD_SHARE_MIN: f64 = 0.001;
 
-/// Results of one row for both sides, with a value for each turn.
-pub(crate) struct Line {
-    pub(crate) row: Row,
-    ours: Vec<RowResult>,
-    theirs: Vec<RowResult>,
+/// The results of one row on both sides, one result per turn.
+pub(crate) struct RowComparison {
+    pub(crate) row: BenchRow,
+    mainstay_results: Vec<RowResult>,
+    reference_results: Vec<RowResult>,
 }
 
-impl Line {
-    pub(crate) fn new(row: Row) -> Line {
-        Line { row, ours: Vec::new(), theirs: Vec::new() }
+impl RowComparison {
+    pub(crate) fn new(row: BenchRow) -> RowComparison {
+        RowComparison { row, mainstay_results: Vec::new(), reference_results: Vec::new() }
     }
 
-    /// Returns the results of one side.
-    pub(crate) fn of(&mut self, side: Side) -> &mut Vec<RowResult> {
+    pub(crate) fn results_mut(&mut self, side: Side) -> &mut Vec<RowResult> {
         match side {
-            Side::Ours => &mut self.ours,
-            Side::Theirs => &mut self.theirs,
+            Side::Mainstay => &mut self.mainstay_results,
+            Side::Reference => &mut self.reference_results,
         }
     }
 
-    /// Returns the median of the turns of each side, ours first.
-    pub(crate) fn medians(&self, of: fn(&RowResult) -> f64) -> [f64; 2] {
-        [&self.ours, &self.theirs].map(|turns| median(turns.iter().map(of)))
+    /// Returns the median of `metric` over all turns, for Mainstay and for the reference.
+    pub(crate) fn medians(&self, metric: fn(&RowResult) -> f64) -> [f64; 2] {
+        [&self.mainstay_results, &self.reference_results]
+            .map(|results| median(results.iter().map(metric)))
     }
 
     fn errors(&self) -> [u64; 2] {
-        [&self.ours, &self.theirs].map(|turns| turns.iter().map(|s| s.errors).sum())
+        [&self.mainstay_results, &self.reference_results]
+            .map(|results| results.iter().map(|result| result.errors).sum())
     }
 
-    /// Formats the median of the ratios within each round. The two turns of a round are neighbours,
-    /// so a drift of the machine's speed cancels.
-    fn paired(&self, target: Option<f64>, of: fn(&RowResult) -> f64) -> String {
-        let rounds = self.ours.iter().zip(&self.theirs);
-        let ratios: Vec<f64> = rounds.filter_map(|(a, b)| ratio(of(a), of(b))).collect();
+    /// Formats the median of the per-round ratios. The two turns of a round run back to back, so
+    /// any drift in the machine's speed cancels out.
+    fn format_paired_ratio(&self, target: Option<f64>, metric: fn(&RowResult) -> f64) -> String {
+        let rounds = self.mainstay_results.iter().zip(&self.reference_results);
+        let ratios: Vec<f64> = rounds
+            .filter_map(|(mainstay, reference)| ratio(metric(mainstay), metric(reference)))
+            .collect();
+
         match self.errors() {
             [0, 0] if ratios.is_empty() => "-".into(),
-            [0, 0] => verdict(target, [median(ratios.into_iter()), 1.0]),
+            [0, 0] => format_verdict(target, [median(ratios.into_iter()), 1.0]),
             _ => "FAILED".into(),
         }
     }
 
-    fn spreads(&self, of: fn(&RowResult) -> f64) -> [f64; 2] {
-        [&self.ours, &self.theirs].map(|turns| spread_percent(turns.iter().map(of)))
+    fn spreads(&self, metric: fn(&RowResult) -> f64) -> [f64; 2] {
+        [&self.mainstay_results, &self.reference_results]
+            .map(|results| spread_percent(results.iter().map(metric)))
     }
 }
 
-/// Returns an error that names the first row with errors.
-pub(crate) fn check(lines: &[Line]) -> anyhow::Result<()> {
-    for line in lines {
-        if let Some(turn) = line.ours.iter().chain(&line.theirs).find(|turn| turn.errors > 0) {
-            bail!("{} failed: {}", line.row, turn.last_error);
+/// Fails if any row had errors, naming the first such row.
+pub(crate) fn ensure_no_errors(comparisons: &[RowComparison]) -> anyhow::Result<()> {
+    for comparison in comparisons {
+        let mut results = comparison.mainstay_results.iter().chain(&comparison.reference_results);
+        if let Some(failed_result) = results.find(|result| result.errors > 0) {
+            bail!("{} failed: {}", comparison.row, failed_result.last_error);
         }
     }
     Ok(())
 }
 
-/// Prints a line on standard output.
+/// Prints a line to stdout. Unlike `println!`, this does not panic if stdout is closed.
 pub(crate) fn print_line(line: &str) {
-    // A closed standard output does not stop the run.
+    // A closed stdout must not abort the benchmark.
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
 /// Prints the results of one run on one line.
-pub(crate) fn print_result(name: &str, row: &Row, shown: &RowResult) {
-    if row.kind == Kind::Idle {
+pub(crate) fn print_result(name: &str, row: &BenchRow, result: &RowResult) {
+    if row.kind == LoadKind::Idle {
         let row = row.to_string();
-        let cpu = cpu_ms_per_minute(shown);
-        let switches = shown.switches;
-        return print_line(&format!(
-            "{name:6} {row:30} CPU {cpu:.1} ms/minute, {switches:.0} switches/s"
+        let cpu_ms = cpu_ms_per_minute(result);
+        let switches = result.switches;
+        print_line(&format!(
+            "{name:6} {row:30} CPU {cpu_ms:.1} ms/minute, {switches:.0} switches/s"
         ));
+        return;
     }
-    let errors = match shown.errors {
+
+    let error_suffix = match result.errors {
         0 => String::new(),
-        n => format!(" {n} ERRORS: {}", shown.last_error),
+        error_count => format!(" {error_count} ERRORS: {}", result.last_error),
     };
     print_line(&format!(
-        "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU {:>7.1} us \
-         (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} MB written{}{errors}",
+        "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU \
+         {:>7.1} us (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} \
+         MB written{}{error_suffix}",
         row.to_string(),
-        shown.per_second,
-        shown.p50_ms,
-        shown.p99_ms,
-        shown.p999_ms,
-        shown.max_ms,
-        shown.cpu_us,
-        shown.client_cpu_us,
-        row.all_connections(),
-        shown.others_percent,
-        shown.rss_mb,
-        shown.anon_mb,
-        shown.written_mb,
-        shown.note,
+        result.ops_per_second,
+        result.p50_ms,
+        result.p99_ms,
+        result.p999_ms,
+        result.max_ms,
+        result.cpu_us,
+        result.client_cpu_us,
+        row.total_connections(),
+        result.other_cpu_percent,
+        result.rss_mb,
+        result.anon_mb,
+        result.written_mb,
+        result.note,
     ));
 }
 
-fn cpu_ms_per_minute(idle: &RowResult) -> f64 {
-    idle.cpu_us * 60.0 / 1e3
+fn cpu_ms_per_minute(idle_result: &RowResult) -> f64 {
+    idle_result.cpu_us * 60.0 / 1e3
 }
 
-/// Formats the tables of ratios: one for loads, one for idle servers. A ratio is ours over theirs.
-pub(crate) fn table(lines: &[Line]) -> Vec<String> {
-    let (idle, loads): (Vec<_>, Vec<_>) = lines.iter().partition(|l| l.row.kind == Kind::Idle);
-    let head = "row | CPU us/op ours / theirs | ratio | spread % | p50 ms | ratio | p99 ms | ratio | \
-                spread % | p99.9 ms | ratio | ops/s | ratio | switches/op | RSS MB | anon MB | \
-                written B/op | client CPU us/op | others' CPU % | errors";
-    let mut table = with_head(head, loads.into_iter().map(table_line).collect());
-    let head = "row | CPU ms/minute ours / theirs | ratio | spread % | switches/s | ratio | RSS MB";
-    table.extend(with_head(head, idle.into_iter().map(idle_line).collect()));
-    table
+/// Formats one table for workloads and one for idle servers. Each ratio is Mainstay's value divided
+/// by the reference's.
+pub(crate) fn format_tables(comparisons: &[RowComparison]) -> Vec<String> {
+    let (idle_rows, load_rows): (Vec<_>, Vec<_>) =
+        comparisons.iter().partition(|comparison| comparison.row.kind == LoadKind::Idle);
+
+    let header = "row | CPU us/op ours / theirs | ratio | spread % | p50 ms | ratio | p99 ms | \
+        ratio | spread % | p99.9 ms | ratio | ops/s | ratio | switches/op | RSS MB | anon MB | \
+        written B/op | client CPU us/op | others' CPU % | errors";
+    let mut output =
+        format_markdown_table(header, load_rows.into_iter().map(format_load_row).collect());
+
+    let header =
+        "row | CPU ms/minute ours / theirs | ratio | spread % | switches/s | ratio | RSS MB";
+    output.extend(format_markdown_table(
+        header,
+        idle_rows.into_iter().map(format_idle_row).collect(),
+    ));
+    output
 }
 
-/// Formats the median costs of each group of threads. The followers are summed.
-pub(crate) fn thread_table(lines: &[Line]) -> Vec<String> {
+/// Formats the median cost of each thread group. The costs of all followers are added together.
+pub(crate) fn format_thread_table(comparisons: &[RowComparison]) -> Vec<String> {
     let mut body = Vec::new();
-    for line in lines {
-        for (side, turns) in [(Side::Ours, &line.ours), (Side::Theirs, &line.theirs)] {
-            let all = median(turns.iter().map(|turn| turn.cpu_us));
-            let groups: BTreeSet<_> = turns.iter().flat_map(|turn| turn.threads.keys()).collect();
+    for comparison in comparisons {
+        for (side, results) in [
+            (Side::Mainstay, &comparison.mainstay_results),
+            (Side::Reference, &comparison.reference_results),
+        ] {
+            let total_cpu_us = median(results.iter().map(|result| result.cpu_us));
+            let groups: BTreeSet<_> =
+                results.iter().flat_map(|result| result.threads.keys()).collect();
+
             for group in groups {
-                let costs = turns.iter().map(|t| t.threads.get(group).copied().unwrap_or_default());
-                let cpu = median(costs.clone().map(|cost| cost.cpu_us));
+                let costs = results
+                    .iter()
+                    .map(|result| result.threads.get(group).copied().unwrap_or_default());
+                let cpu_us = median(costs.clone().map(|cost| cost.cpu_us));
                 let switches = median(costs.map(|cost| cost.switches));
-                if cpu >= all * THREAD_SHARE_MIN {
-                    let row = line.row;
+
+                if cpu_us >= total_cpu_us * THREAD_SHARE_MIN {
+                    let row = comparison.row;
                     let side = side.name();
                     let (role, name) = group;
                     body.push(format!(
-                        "| {row} | {side} | {role} | {name} | {cpu:.1} | {switches:.2} |"
+                        "| {row} | {side} | {role} | {name} | {cpu_us:.1} | {switches:.2} |"
                     ));
                 }
             }
         }
     }
-    with_head("row | side | members | thread | CPU us/op | switches/op", body)
+
+    format_markdown_table("row | side | members | thread | CPU us/op | switches/op", body)
 }
 
-/// Returns a table and an empty line, or nothing without a body.
-fn with_head(head: &str, body: Vec<String>) -> Vec<String> {
+/// Returns the lines of a table followed by a blank line, or nothing if `body` is empty.
+fn format_markdown_table(header: &str, body: Vec<String>) -> Vec<String> {
     if body.is_empty() {
         return body;
     }
-    let rule = format!("|{}", " --- |".repeat(head.split('|').count()));
-    [format!("| {head} |"), rule].into_iter().chain(body).chain([String::new()]).collect()
+    let separator = format!("|{}", " --- |".repeat(header.split('|').count()));
+    [format!("| {header} |"), separator].into_iter().chain(body).chain([String::new()]).collect()
 }
 
-fn idle_line(line: &Line) -> String {
+fn format_idle_row(comparison: &RowComparison) -> String {
     let cells = [
-        line.row.to_string(),
-        format_pair(line.medians(cpu_ms_per_minute), 1),
-        line.paired(None, |s| s.cpu_us),
-        format_pair(line.spreads(|s| s.cpu_us), 0),
-        format_pair(line.medians(|s| s.switches), 0),
-        line.paired(None, |s| s.switches),
-        format_pair(line.medians(|s| s.rss_mb), 0),
+        comparison.row.to_string(),
+        format_pair(comparison.medians(cpu_ms_per_minute), 1),
+        comparison.format_paired_ratio(None, |result| result.cpu_us),
+        format_pair(comparison.spreads(|result| result.cpu_us), 0),
+        format_pair(comparison.medians(|result| result.switches), 0),
+        comparison.format_paired_ratio(None, |result| result.switches),
+        format_pair(comparison.medians(|result| result.rss_mb), 0),
     ];
     format!("| {} |", cells.join(" | "))
 }
 
-fn table_line(line: &Line) -> String {
-    let cpu = line.medians(|s| s.cpu_us);
-    let p99 = line.medians(|s| s.p99_ms);
-    let p999 = line.medians(|s| s.p999_ms);
-    let written = line.medians(|s| s.written_mb * 1e6);
-    let per_second = line.medians(|s| s.per_second);
-    // All runs of a comparison have equal durations, so any of them can be used.
-    let seconds = line.ours.first().map_or(1.0, |s| s.seconds);
-    let per_op = |side: usize| written[side] / (per_second[side] * seconds).max(1.0);
-    let [cpu_target, p99_target] = line.row.targets().map_or([None; 2], |t| t.map(Some));
-    let errors = line.errors();
+fn format_load_row(comparison: &RowComparison) -> String {
+    let cpu_us = comparison.medians(|result| result.cpu_us);
+    let p99_ms = comparison.medians(|result| result.p99_ms);
+    let p999_ms = comparison.medians(|result| result.p999_ms);
+    let written_bytes = comparison.medians(|result| result.written_mb * 1e6);
+    let ops_per_second = comparison.medians(|result| result.ops_per_second);
+
+    // All turns have the same duration, so the first one is representative.
+    let seconds = comparison.mainstay_results.first().map_or(1.0, |result| result.seconds);
+    let bytes_per_op =
+        |side: usize| written_bytes[side] / (ops_per_second[side] * seconds).max(1.0);
+
+    let [cpu_target, p99_target] =
+        comparison.row.targets().map_or([None; 2], |targets| targets.map(Some));
+    let errors = comparison.errors();
+
     [
         String::new(),
-        line.row.to_string(),
-        format_pair(cpu, 1),
-        line.paired(cpu_target, |s| s.cpu_us),
-        format_pair(line.spreads(|s| s.cpu_us), 0),
-        format_pair(line.medians(|s| s.p50_ms), 2),
-        line.paired(None, |s| s.p50_ms),
-        format_pair(p99, 2),
-        line.paired(p99_target, |s| s.p99_ms),
-        format_pair(line.spreads(|s| s.p99_ms), 0),
-        format_pair(p999, 2),
-        line.paired(None, |s| s.p999_ms),
-        format_pair(per_second, 0),
-        line.paired(None, |s| s.per_second),
-        format_pair(line.medians(|s| s.switches), 2),
-        format_pair(line.medians(|s| s.rss_mb), 0),
-        format_pair(line.medians(|s| s.anon_mb), 0),
-        format_pair([per_op(0), per_op(1)], 0),
-        format_pair(line.medians(|s| s.client_cpu_us), 1),
-        format_pair(line.medians(|s| s.others_percent), 0),
+        comparison.row.to_string(),
+        format_pair(cpu_us, 1),
+        comparison.format_paired_ratio(cpu_target, |result| result.cpu_us),
+        format_pair(comparison.spreads(|result| result.cpu_us), 0),
+        format_pair(comparison.medians(|result| result.p50_ms), 2),
+        comparison.format_paired_ratio(None, |result| result.p50_ms),
+        format_pair(p99_ms, 2),
+        comparison.format_paired_ratio(p99_target, |result| result.p99_ms),
+        format_pair(comparison.spreads(|result| result.p99_ms), 0),
+        format_pair(p999_ms, 2),
+        comparison.format_paired_ratio(None, |result| result.p999_ms),
+        format_pair(ops_per_second, 0),
+        comparison.format_paired_ratio(None, |result| result.ops_per_second),
+        format_pair(comparison.medians(|result| result.switches), 2),
+        format_pair(comparison.medians(|result| result.rss_mb), 0),
+        format_pair(comparison.medians(|result| result.anon_mb), 0),
+        format_pair([bytes_per_op(0), bytes_per_op(1)], 0),
+        format_pair(comparison.medians(|result| result.client_cpu_us), 1),
+        format_pair(comparison.medians(|result| result.other_cpu_percent), 0),
         format!("{} / {}", errors[0], errors[1]),
         String::new(),
     ]
@@ -212,22 +244,24 @@ fn table_line(line: &Line) -> String {
     .to_owned()
 }
 
-fn format_pair([a, b]: [f64; 2], digits: usize) -> String {
-    format!("{a:.digits$} / {b:.digits$}")
+fn format_pair([mainstay, reference]: [f64; 2], decimals: usize) -> String {
+    format!("{mainstay:.decimals$} / {reference:.decimals$}")
 }
 
-/// Formats `a / b` with two digits.
-pub(crate) fn format_ratio([a, b]: [f64; 2]) -> String {
-    ratio(a, b).map_or("-".into(), |r| format!("{r:.2}"))
+/// Formats `mainstay / reference` with two decimal places.
+pub(crate) fn format_ratio([mainstay, reference]: [f64; 2]) -> String {
+    ratio(mainstay, reference).map_or("-".into(), |ratio| format!("{ratio:.2}"))
 }
 
 /// Formats the ratio, and whether it meets its target.
-pub(crate) fn verdict(target: Option<f64>, values: [f64; 2]) -> String {
-    let shown = format_ratio(values);
+pub(crate) fn format_verdict(target: Option<f64>, values: [f64; 2]) -> String {
+    let ratio_text = format_ratio(values);
     match (target, ratio(values[0], values[1])) {
-        (Some(target), Some(r)) if r <= target => format!("{shown} (target {target}: met)"),
-        (Some(target), Some(_)) => format!("{shown} (target {target}: MISSED)"),
-        _ => shown,
+        (Some(target), Some(ratio)) if ratio <= target => {
+            format!("{ratio_text} (target {target}: met)")
+        }
+        (Some(target), Some(_)) => format!("{ratio_text} (target {target}: MISSED)"),
+        _ => ratio_text,
     }
 }
 
@@ -235,11 +269,11 @@ pub(crate) fn verdict(target: Option<f64>, values: [f64; 2]) -> String {
 mod tests {
     use super::*;
 
-    fn result(cpu_us: f64, p99_ms: f64) -> RowResult {
+    fn row_result(cpu_us: f64, p99_ms: f64) -> RowResult {
         RowResult {
             cpu_us,
             p99_ms,
-            per_second: 100.0,
+            ops_per_second: 100.0,
             seconds: 2.0,
             written_mb: 0.02,
             ..Default::default()
@@ -247,35 +281,49 @@ mod tests {
     }
 
     #[test]
-    fn prints_medians_ratios_and_verdicts() {
-        let mut line = Line::new(Row::parse("put@64").expect("a row"));
-        *line.of(Side::Ours) = vec![result(10.0, 3.0), result(30.0, 1.0)];
-        *line.of(Side::Theirs) = vec![result(40.0, 1.0), result(60.0, 1.0), result(1000.0, 1.0)];
-        let rows = table(&[line]);
-        let columns = |row: &str| row.matches(" | ").count();
-        assert_eq!(columns(&rows[0]), columns(&rows[2]));
-        assert_eq!(rows[1].matches("---").count(), columns(&rows[0]) + 1);
-        let start = "| put c64 | 20.0 / 60.0 | 0.38 (target 0.5: met) | 100 / 1600 | 0.00 / 0.00 | \
-                     - | 2.00 / 1.00 | 2.00 (target 1: MISSED) | 100 / 0 |";
-        assert!(rows[2].starts_with(start), "{}", rows[2]);
-        assert!(rows[2].contains("| 100 / 100 |"), "bytes for an operation: {}", rows[2]);
+    fn format_tables_includes_medians_ratios_and_verdicts() {
+        let mut comparison =
+            RowComparison::new(BenchRow::parse("put@64").expect("the row is valid"));
+        *comparison.results_mut(Side::Mainstay) =
+            vec![row_result(10.0, 3.0), row_result(30.0, 1.0)];
+        *comparison.results_mut(Side::Reference) =
+            vec![row_result(40.0, 1.0), row_result(60.0, 1.0), row_result(1000.0, 1.0)];
+
+        let rows = format_tables(&[comparison]);
+        let count_separators = |row: &str| row.matches(" | ").count();
+        assert_eq!(count_separators(&rows[0]), count_separators(&rows[2]));
+        assert_eq!(rows[1].matches("---").count(), count_separators(&rows[0]) + 1);
+
+        let expected_prefix = "| put c64 | 20.0 / 60.0 | 0.38 (target 0.5: met) | 100 / 1600 | \
+            0.00 / 0.00 | - | 2.00 / 1.00 | 2.00 (target 1: MISSED) | 100 / 0 |";
+        assert!(rows[2].starts_with(expected_prefix), "{}", rows[2]);
+        assert!(rows[2].contains("| 100 / 100 |"), "wrong bytes per operation: {}", rows[2]);
     }
 
     #[test]
-    fn an_error_fails_its_row() {
-        let mut lines = [Line::new(Row::parse("kube@9/s").expect("a row"))];
-        lines[0].ours.push(result(1.0, 1.0));
-        check(&lines).unwrap();
-        lines[0].theirs.push(RowResult { errors: 1, last_error: "no".into(), ..result(2.0, 2.0) });
-        assert_eq!(check(&lines).unwrap_err().to_string(), "kube open 9/s failed: no");
-        assert!(table(&lines)[2].contains("| 1.0 / 2.0 | FAILED |"));
+    fn request_error_marks_row_as_failed() {
+        let mut comparisons =
+            [RowComparison::new(BenchRow::parse("kube@9/s").expect("the row is valid"))];
+        comparisons[0].mainstay_results.push(row_result(1.0, 1.0));
+        ensure_no_errors(&comparisons).unwrap();
+
+        comparisons[0].reference_results.push(RowResult {
+            errors: 1,
+            last_error: "no".into(),
+            ..row_result(2.0, 2.0)
+        });
+        assert_eq!(
+            ensure_no_errors(&comparisons).unwrap_err().to_string(),
+            "kube open 9/s failed: no"
+        );
+        assert!(format_tables(&comparisons)[2].contains("| 1.0 / 2.0 | FAILED |"));
     }
 
     #[test]
-    fn a_verdict_needs_a_target() {
-        assert_eq!(verdict(Some(0.5), [1.0, 2.0]), "0.50 (target 0.5: met)");
-        assert_eq!(verdict(Some(0.5), [1.01, 2.0]), "0.51 (target 0.5: MISSED)");
-        assert_eq!(verdict(Some(0.5), [1.1, 0.0]), "-");
-        assert_eq!(verdict(None, [1.0, 4.0]), "0.25");
+    fn format_verdict_reports_met_or_missed_only_with_target() {
+        assert_eq!(format_verdict(Some(0.5), [1.0, 2.0]), "0.50 (target 0.5: met)");
+        assert_eq!(format_verdict(Some(0.5), [1.01, 2.0]), "0.51 (target 0.5: MISSED)");
+        assert_eq!(format_verdict(Some(0.5), [1.1, 0.0]), "-");
+        assert_eq!(format_verdict(None, [1.0, 4.0]), "0.25");
     }
 }

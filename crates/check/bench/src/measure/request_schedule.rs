@@ -1,7 +1,7 @@
-//! Schedule of an open loop: the intended start of each request.
+//! Schedules the requests of an open loop at a fixed rate.
 //!
-//! The runtime's timers round up to a millisecond, which is longer than most replies take. A kernel
-//! timer is exact to a few microseconds.
+//! Tokio's timers round up to a millisecond, which is longer than most requests take. This module
+//! uses a timerfd instead, which is accurate to a few microseconds.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -15,77 +15,85 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Minimum time between two wake-ups. Requests due within it start together.
-const WAKE_MIN: Duration = Duration::from_micros(200);
+const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
-/// Queue of start times at a fixed rate, which idle clients take.
+/// A queue of evenly spaced start times, from which idle clients take the next one.
 ///
 /// If no client is idle, a request waits, and its latency includes this wait.
 pub(crate) struct RequestSchedule {
-    due: Semaphore,
-    started: AtomicU64,
-    last: u64,
+    /// Gains one permit for each request that becomes due.
+    due_permits: Semaphore,
+    /// Number of requests that clients have claimed, whether or not they are due yet.
+    claimed_count: AtomicU64,
+    total_count: u64,
     start: Instant,
-    step: Duration,
+    interval: Duration,
 }
 
 impl RequestSchedule {
     /// Starts a task that releases `rate` requests per second until `end`.
     pub(crate) fn start(rate: f64, end: Instant) -> Result<Arc<RequestSchedule>, std::io::Error> {
-        let step = Duration::from_secs_f64(1.0 / rate);
+        let interval = Duration::from_secs_f64(1.0 / rate);
         let timer = TimerFd::new(
             ClockId::CLOCK_MONOTONIC,
             TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK,
         )?;
-        let wake = TimeSpec::from_duration(step.max(WAKE_MIN));
+        let wake_interval = TimeSpec::from_duration(interval.max(WAKE_INTERVAL_MIN));
+
         let start = Instant::now();
-        let last = released_by(end - start, step);
+        let total_count = count_due_requests(end - start, interval);
         let schedule = RequestSchedule {
-            due: Semaphore::new(0),
-            started: AtomicU64::new(0),
-            last,
+            due_permits: Semaphore::new(0),
+            claimed_count: AtomicU64::new(0),
+            total_count,
             start,
-            step,
+            interval,
         };
-        timer.set(Expiration::Interval(wake), TimerSetTimeFlags::empty())?;
-        #[expect(deprecated, reason = "its successor is unsafe; an OwnedFd stays open while held")]
+
+        timer.set(Expiration::Interval(wake_interval), TimerSetTimeFlags::empty())?;
+        #[expect(deprecated, reason = "the replacement is unsafe, and an OwnedFd stays open")]
         let timer = AsyncFd::new(OwnedFd::from(timer))?;
+
         let schedule = Arc::new(schedule);
-        tokio::spawn(release(Arc::clone(&schedule), timer));
+        tokio::spawn(release_due_requests(Arc::clone(&schedule), timer));
         Ok(schedule)
     }
 
-    /// Waits for the next start time and returns it, or `None` after the last.
+    /// Waits for the next start time and returns it, or `None` if the schedule is exhausted.
     pub(crate) async fn next(&self) -> Option<Instant> {
-        let number = self.started.fetch_add(1, Ordering::Relaxed);
-        if number >= self.last {
+        let request_number = self.claimed_count.fetch_add(1, Ordering::Relaxed);
+        if request_number >= self.total_count {
             return None;
         }
+
         // The semaphore is fair, so start times are released in the order of their numbers.
-        self.due.acquire().await.ok()?.forget();
-        Some(self.start + offset(self.step, number))
+        self.due_permits.acquire().await.ok()?.forget();
+        Some(self.start + start_offset(self.interval, request_number))
     }
 }
 
-async fn release(schedule: Arc<RequestSchedule>, timer: AsyncFd<OwnedFd>) {
-    let mut released = 0;
-    while released < schedule.last {
-        let now = released_by(schedule.start.elapsed(), schedule.step).min(schedule.last);
-        schedule.due.add_permits((now - released) as usize);
-        released = now;
-        let Ok(mut ready) = timer.readable().await else { return };
-        let mut count = [0; 8];
-        // The timer's count is not needed: the clock decides which requests are due.
-        let _ = ready.try_io(|fd| Ok(nix::unistd::read(fd.get_ref(), &mut count)?));
+async fn release_due_requests(schedule: Arc<RequestSchedule>, timer: AsyncFd<OwnedFd>) {
+    let mut released_count = 0;
+    while released_count < schedule.total_count {
+        let due_count = count_due_requests(schedule.start.elapsed(), schedule.interval)
+            .min(schedule.total_count);
+        schedule.due_permits.add_permits((due_count - released_count) as usize);
+        released_count = due_count;
+
+        let Ok(mut ready_guard) = timer.readable().await else { return };
+        let mut expirations = [0; 8];
+        // The read only clears the timer's readiness. The clock determines which requests are due.
+        let _ = ready_guard.try_io(|fd| Ok(nix::unistd::read(fd.get_ref(), &mut expirations)?));
     }
 }
 
-/// Returns the number of requests due after `passed`. The first is due at once.
-fn released_by(passed: Duration, step: Duration) -> u64 {
-    (passed.as_nanos() / step.as_nanos().max(1)) as u64 + 1
+/// Returns the number of requests that are due after `elapsed`. The first is due immediately.
+fn count_due_requests(elapsed: Duration, interval: Duration) -> u64 {
+    (elapsed.as_nanos() / interval.as_nanos().max(1)) as u64 + 1
 }
 
-fn offset(step: Duration, number: u64) -> Duration {
-    Duration::from_nanos((step.as_nanos() * u128::from(number)) as u64)
+fn start_offset(interval: Duration, request_number: u64) -> Duration {
+    Duration::from_nanos((interval.as_nanos() * u128::from(request_number)) as u64)
 }
 
 #[cfg(test)]
@@ -93,29 +101,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_what_is_due() {
-        let step = Duration::from_millis(2);
-        assert_eq!(released_by(Duration::ZERO, step), 1);
-        assert_eq!(released_by(Duration::from_micros(1999), step), 1);
-        assert_eq!(released_by(Duration::from_millis(2), step), 2);
-        assert_eq!(released_by(Duration::from_secs(1), step), 501);
-        assert_eq!(offset(step, 500), Duration::from_secs(1));
+    fn count_due_requests_starts_at_one_and_grows_per_interval() {
+        let interval = Duration::from_millis(2);
+        assert_eq!(count_due_requests(Duration::ZERO, interval), 1);
+        assert_eq!(count_due_requests(Duration::from_micros(1999), interval), 1);
+        assert_eq!(count_due_requests(Duration::from_millis(2), interval), 2);
+        assert_eq!(count_due_requests(Duration::from_secs(1), interval), 501);
+        assert_eq!(start_offset(interval, 500), Duration::from_secs(1));
     }
 
     #[tokio::test]
-    async fn hands_out_every_intended_time_once_and_in_order() {
-        let begun = Instant::now();
-        let schedule =
-            RequestSchedule::start(1000.0, begun + Duration::from_millis(50)).expect("a timer");
-        let mut last = None;
+    async fn schedule_yields_each_start_time_once_in_order() {
+        let started_at = Instant::now();
+        let schedule = RequestSchedule::start(1000.0, started_at + Duration::from_millis(50))
+            .expect("failed to create the timer");
+
+        let mut previous_start = None;
         let mut count = 0;
-        while let Some(due) = schedule.next().await {
-            assert!(due <= Instant::now(), "handed out before its time");
-            assert!(last.is_none_or(|l| due - l == Duration::from_millis(1)));
-            last = Some(due);
+        while let Some(scheduled_at) = schedule.next().await {
+            assert!(scheduled_at <= Instant::now(), "a request was released early");
+            assert!(
+                previous_start
+                    .is_none_or(|previous| scheduled_at - previous == Duration::from_millis(1))
+            );
+            previous_start = Some(scheduled_at);
             count += 1;
         }
-        let left = Duration::from_millis(50).saturating_sub(schedule.start - begun);
-        assert_eq!(count, left.as_millis() + 1);
+
+        let schedule_duration =
+            Duration::from_millis(50).saturating_sub(schedule.start - started_at);
+        assert_eq!(count, schedule_duration.as_millis() + 1);
     }
 }

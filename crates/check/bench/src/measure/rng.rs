@@ -2,7 +2,7 @@
 
 use mainstay_types::SplitMix64;
 
-/// Reproducible random numbers (splitmix64), so that all runs send equal requests.
+/// A deterministic random number generator, so that every run sends the same requests.
 pub(crate) struct LoadRng(SplitMix64);
 
 impl LoadRng {
@@ -10,12 +10,11 @@ impl LoadRng {
         LoadRng(SplitMix64::new(seed))
     }
 
-    /// Returns the next number.
     pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// Returns a number below `bound`.
+    /// Returns a random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }

@@ -8,31 +8,33 @@ use hdrhistogram::Histogram;
 use tokio::time::Instant;
 
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::measure::kube::{KubeClient, Objects, Watches};
-use crate::measure::loads::{Client, Kind, Requester, Space};
-use crate::measure::process::{self, MB, Reading};
+use crate::measure::kube::{KubeClient, KubeObjects, KubeWatches};
+use crate::measure::loads::{KeySpace, LoadClient, LoadKind, Requester};
+use crate::measure::process::{self, MB, ProcessStats};
 use crate::measure::request_schedule::RequestSchedule;
-use crate::measure::rows::{BACKGROUND_PUTS_PER_SECOND, Loop, Row};
-use crate::measure::threads::{Cost, Group, Threads};
+use crate::measure::rows::{BACKGROUND_PUTS_PER_SECOND, BenchRow, Pacing};
+use crate::measure::threads::{ThreadCost, ThreadGroup, ThreadSnapshot};
 use crate::measure::watch_fanout;
 
-/// Timeout for replies after the end of the measurement.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for outstanding responses after the measurement window closes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings for one row.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
-    pub(crate) row: Row,
-    pub(crate) space: Space,
+pub(crate) struct RunPlan {
+    pub(crate) row: BenchRow,
+    pub(crate) key_space: KeySpace,
     pub(crate) warm_up: Duration,
-    pub(crate) time: Duration,
+    pub(crate) duration: Duration,
 }
 
-/// Results of a run. An operation is a request, or in a watch benchmark a delivered event.
-/// For an idle server an operation is one second.
+/// The results of running one row.
+///
+/// An operation is normally a request. In a watch workload it is a delivered event, and on an idle
+/// server it is one second.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowResult {
-    pub(crate) per_second: f64,
+    pub(crate) ops_per_second: f64,
     /// Duration of the measurement.
     pub(crate) seconds: f64,
     pub(crate) p50_ms: f64,
@@ -44,304 +46,346 @@ pub(crate) struct RowResult {
     /// Voluntary context switches of the server per operation.
     pub(crate) switches: f64,
     /// Costs per operation, by the role of the member and the name of the thread.
-    pub(crate) threads: BTreeMap<Group, Cost>,
-    /// Further figures of this kind of load, as text.
+    pub(crate) threads: BTreeMap<ThreadGroup, ThreadCost>,
+    /// Workload-specific details that are appended to the printed result.
     pub(crate) note: String,
     /// CPU time of the client per operation, in microseconds.
     pub(crate) client_cpu_us: f64,
-    /// CPU time of all other processes, in per cent of the machine's.
-    pub(crate) others_percent: f64,
-    /// Resident memory at the end.
+    /// CPU time of all other processes, as a percentage of the machine's capacity.
+    pub(crate) other_cpu_percent: f64,
+    /// The server's resident memory at the end of the window.
     pub(crate) rss_mb: f64,
-    /// Resident memory at the end without file pages.
+    /// Like `rss_mb`, but excluding file-backed pages.
     pub(crate) anon_mb: f64,
     pub(crate) written_mb: f64,
     pub(crate) errors: u64,
     pub(crate) last_error: String,
 }
 
-/// Time window of a measurement, and the operations in it.
+/// The period that is measured, and the operations recorded in it. Clones share the records.
 #[derive(Clone)]
-pub(crate) struct Window {
-    pub(crate) begin: Instant,
+pub(crate) struct MeasurementWindow {
+    pub(crate) start: Instant,
     pub(crate) end: Instant,
     counts: Arc<Mutex<WindowCounts>>,
 }
 
 struct WindowCounts {
-    /// Latencies in nanoseconds, of operations that began in the window.
+    /// Latencies, in nanoseconds, of the operations that started in the window.
     latency: Histogram<u64>,
-    /// Number of operations that ended in the window.
-    finished: u64,
+    /// Number of operations that completed in the window.
+    completed_count: u64,
     errors: u64,
     last_error: String,
 }
 
-impl Window {
-    pub(crate) fn new(warm_up: Duration, time: Duration) -> Window {
-        let begin = Instant::now() + warm_up;
+impl MeasurementWindow {
+    pub(crate) fn new(warm_up: Duration, duration: Duration) -> MeasurementWindow {
+        let start = Instant::now() + warm_up;
         let counts = WindowCounts {
-            latency: Histogram::new(3).expect("three digits are legal"),
-            finished: 0,
+            latency: Histogram::new(3).expect("a precision of three digits is valid"),
+            completed_count: 0,
             errors: 0,
             last_error: String::new(),
         };
-        Window { begin, end: begin + time, counts: Arc::new(Mutex::new(counts)) }
+        MeasurementWindow { start, end: start + duration, counts: Arc::new(Mutex::new(counts)) }
     }
 
-    /// Records one operation. In an open loop, `began` is the intended start.
-    pub(crate) fn count(&self, began: Instant, ended: Instant) {
+    /// Records one operation. In an open loop, `started_at` is its scheduled start.
+    pub(crate) fn record(&self, started_at: Instant, completed_at: Instant) {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        if (self.begin..self.end).contains(&ended) {
-            counts.finished += 1;
+        if (self.start..self.end).contains(&completed_at) {
+            counts.completed_count += 1;
         }
-        if (self.begin..self.end).contains(&began) {
-            let nanos = ended.saturating_duration_since(began).as_nanos() as u64;
-            counts.latency.record(nanos).expect("an auto-resizing histogram");
+        if (self.start..self.end).contains(&started_at) {
+            let latency_ns = completed_at.saturating_duration_since(started_at).as_nanos() as u64;
+            counts.latency.record(latency_ns).expect("the histogram resizes automatically");
         }
     }
 
     /// Records failed operations.
-    pub(crate) fn fail(&self, count: u64, error: impl ToString) {
+    pub(crate) fn record_errors(&self, count: u64, error: impl ToString) {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         counts.errors += count;
         counts.last_error = error.to_string();
     }
 
-    /// Waits for start and end of the window, and reads the counters at both.
-    pub(crate) async fn watch(&self, target: &Target) -> [Counters; 2] {
-        tokio::time::sleep_until(self.begin).await;
-        let before = Counters::read(target).await;
+    /// Reads the counters at the start and at the end of the window, sleeping until each.
+    pub(crate) async fn sample_counters(&self, target: &LoadTarget) -> [ResourceCounters; 2] {
+        tokio::time::sleep_until(self.start).await;
+        let start_counters = ResourceCounters::read(target).await;
         tokio::time::sleep_until(self.end).await;
-        [before, Counters::read(target).await]
+        [start_counters, ResourceCounters::read(target).await]
     }
 
     /// Computes the results from the counters at both ends of the window.
-    pub(crate) fn result(&self, counters: &[Counters; 2]) -> RowResult {
-        let finished = self.counts.lock().unwrap_or_else(PoisonError::into_inner).finished;
-        self.result_for(finished.max(1) as f64, counters)
+    pub(crate) fn summarize(&self, counters: &[ResourceCounters; 2]) -> RowResult {
+        let completed_count =
+            self.counts.lock().unwrap_or_else(PoisonError::into_inner).completed_count;
+        self.summarize_per_operation(completed_count.max(1) as f64, counters)
     }
 
     /// Computes the results, with the costs divided among `operations`.
-    fn result_for(&self, operations: f64, [before, after]: &[Counters; 2]) -> RowResult {
+    fn summarize_per_operation(
+        &self,
+        operations: f64,
+        [before, after]: &[ResourceCounters; 2],
+    ) -> RowResult {
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let threads = after.threads.since(&before.threads, operations);
-        let ms = |quantile| counts.latency.value_at_quantile(quantile) as f64 / 1e6;
-        let seconds = (self.end - self.begin).as_secs_f64();
-        let server = after.server.cpu_ns.saturating_sub(before.server.cpu_ns) as f64;
-        let client = after.client.cpu_ns.saturating_sub(before.client.cpu_ns) as f64;
-        let busy = after.busy_ns.saturating_sub(before.busy_ns) as f64;
-        let cpus = std::thread::available_parallelism().map_or(1.0, |n| n.get() as f64);
+        let thread_costs = after.threads.costs_since(&before.threads, operations);
+        let quantile_ms = |quantile| counts.latency.value_at_quantile(quantile) as f64 / 1e6;
+        let seconds = (self.end - self.start).as_secs_f64();
+
+        let server_cpu_ns = after.server.cpu_ns.saturating_sub(before.server.cpu_ns) as f64;
+        let client_cpu_ns = after.client.cpu_ns.saturating_sub(before.client.cpu_ns) as f64;
+        let busy_ns = after.busy_ns.saturating_sub(before.busy_ns) as f64;
+        let cpu_count =
+            std::thread::available_parallelism().map_or(1.0, |count| count.get() as f64);
+        let other_cpu_ns = busy_ns - server_cpu_ns - client_cpu_ns;
+        let ns_per_percent = seconds * cpu_count * 1e7;
+
         RowResult {
-            per_second: counts.finished as f64 / seconds,
+            ops_per_second: counts.completed_count as f64 / seconds,
             seconds,
-            p50_ms: ms(0.5),
-            p99_ms: ms(0.99),
-            p999_ms: ms(0.999),
+            p50_ms: quantile_ms(0.5),
+            p99_ms: quantile_ms(0.99),
+            p999_ms: quantile_ms(0.999),
             max_ms: counts.latency.max() as f64 / 1e6,
-            cpu_us: server / 1e3 / operations,
-            switches: threads.values().map(|cost| cost.switches).sum(),
-            threads,
+            cpu_us: server_cpu_ns / 1e3 / operations,
+            switches: thread_costs.values().map(|cost| cost.switches).sum(),
+            threads: thread_costs,
             note: String::new(),
-            client_cpu_us: client / 1e3 / operations,
-            others_percent: ((busy - server - client) / (seconds * cpus * 1e7)).max(0.0),
+            client_cpu_us: client_cpu_ns / 1e3 / operations,
+            other_cpu_percent: (other_cpu_ns / ns_per_percent).max(0.0),
             rss_mb: after.server.rss as f64 / MB,
             anon_mb: after.server.rss_anon as f64 / MB,
-            written_mb: after.server.written.saturating_sub(before.server.written) as f64 / MB,
+            written_mb: after.server.written_bytes.saturating_sub(before.server.written_bytes)
+                as f64
+                / MB,
             errors: counts.errors,
             last_error: counts.last_error.clone(),
         }
     }
 }
 
-/// Counters of the processes and the machine at one moment.
+/// A snapshot of the resource usage of the server, this process and the whole machine.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counters {
-    server: Reading,
-    client: Reading,
+pub(crate) struct ResourceCounters {
+    server: ProcessStats,
+    client: ProcessStats,
     busy_ns: u64,
-    threads: Threads,
+    threads: ThreadSnapshot,
 }
 
-impl Counters {
-    async fn read(target: &Target) -> Counters {
+impl ResourceCounters {
+    async fn read(target: &LoadTarget) -> ResourceCounters {
         let pids = target.pids.clone();
-        let leader = target.leader;
+        let leader_pid = target.leader_pid;
         // Reading a hundred files on this thread would delay requests.
-        let threads = tokio::task::spawn_blocking(move || Threads::read(&pids, leader));
-        Counters {
-            server: process::read_all(&target.pids),
-            client: process::read(std::process::id()),
+        let read_threads_task =
+            tokio::task::spawn_blocking(move || ThreadSnapshot::read(&pids, leader_pid));
+
+        ResourceCounters {
+            server: process::read_total_stats(&target.pids),
+            client: process::read_stats(std::process::id()),
             busy_ns: process::machine_busy_ns(),
-            threads: threads.await.expect("reading threads does not panic"),
+            threads: read_threads_task.await.expect("reading threads does not panic"),
         }
     }
 }
 
-/// Target of a load: one server, or the members of a cluster.
+/// The server, or the members of a cluster, that a workload runs against.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct LoadTarget {
     /// Endpoints over which the connections are spread.
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Processes whose figures are summed.
+    /// The processes whose resource usage is added up.
     pub(crate) pids: Vec<u32>,
-    /// Process of the leader, if the target is a cluster.
-    pub(crate) leader: Option<u32>,
+    /// The leader's process ID, if the target is a cluster.
+    pub(crate) leader_pid: Option<u32>,
 }
 
-impl Target {
-    /// Returns the endpoint of connection `number`.
-    pub(crate) fn endpoint(&self, number: usize) -> &Endpoint {
-        &self.endpoints[number % self.endpoints.len()]
+impl LoadTarget {
+    /// Returns the endpoint for a connection. Endpoints are assigned round-robin.
+    pub(crate) fn endpoint(&self, connection_index: usize) -> &Endpoint {
+        &self.endpoints[connection_index % self.endpoints.len()]
     }
 }
 
 /// Runs `plan` against `target`.
-pub(crate) async fn run(target: &Target, plan: &Plan) -> Result<RowResult, GrpcError> {
+pub(crate) async fn run_row(target: &LoadTarget, plan: &RunPlan) -> Result<RowResult, GrpcError> {
     match plan.row.kind {
-        Kind::Watch(fanout) => watch_fanout::run(target, plan, fanout).await,
-        Kind::PagePinned(_) => run_beside_writes(target, plan).await,
-        Kind::Kube(pods) => run_kube(target, plan, pods).await,
-        Kind::Idle => Ok(run_idle(target, plan).await),
-        _ => run_alone(target, plan).await,
+        LoadKind::Watch(fanout) => watch_fanout::run_watch_load(target, plan, fanout).await,
+        LoadKind::PagePinned(_) => run_with_background_puts(target, plan).await,
+        LoadKind::Kube(pod_count) => run_kube(target, plan, pod_count).await,
+        LoadKind::Idle => Ok(run_idle(target, plan).await),
+        _ => run_simple_load(target, plan).await,
     }
 }
 
-async fn run_alone(target: &Target, plan: &Plan) -> Result<RowResult, GrpcError> {
-    let window = Window::new(plan.warm_up, plan.time);
-    let load = Load::start(target, plan, &window).await?;
-    let counters = window.watch(target).await;
+async fn run_simple_load(target: &LoadTarget, plan: &RunPlan) -> Result<RowResult, GrpcError> {
+    let window = MeasurementWindow::new(plan.warm_up, plan.duration);
+    let load = RunningLoad::start(target, plan, &window).await?;
+    let counters = window.sample_counters(target).await;
     load.wait().await;
-    Ok(window.result(&counters))
+    Ok(window.summarize(&counters))
 }
 
-async fn run_idle(target: &Target, plan: &Plan) -> RowResult {
-    let window = Window::new(plan.warm_up, plan.time);
-    window.result_for(plan.time.as_secs_f64(), &window.watch(target).await)
+async fn run_idle(target: &LoadTarget, plan: &RunPlan) -> RowResult {
+    let window = MeasurementWindow::new(plan.warm_up, plan.duration);
+    let counters = window.sample_counters(target).await;
+    window.summarize_per_operation(plan.duration.as_secs_f64(), &counters)
 }
 
-/// Fills the server, and runs the Kubernetes mix beside its watches.
-async fn run_kube(target: &Target, plan: &Plan, pods: u64) -> Result<RowResult, GrpcError> {
-    let leader = target.pids.iter().position(|pid| Some(*pid) == target.leader).unwrap_or(0);
-    let objects = Arc::new(Objects::fill(target.endpoint(leader), pods).await?);
-    let watches = Watches::open(&target.endpoints, &objects).await?;
-    let window = Window::new(plan.warm_up.max(objects.settle_time()), plan.time);
-    let client =
-        |connection, number, of| KubeClient::new(connection, Arc::clone(&objects), number, of);
-    let load = Load::start_with(target, plan, &window, client).await?;
-    let counters = window.watch(target).await;
+/// Fills the server, runs the Kubernetes workload, and verifies that its watches saw every change.
+async fn run_kube(
+    target: &LoadTarget,
+    plan: &RunPlan,
+    pod_count: u64,
+) -> Result<RowResult, GrpcError> {
+    let leader_index =
+        target.pids.iter().position(|pid| Some(*pid) == target.leader_pid).unwrap_or(0);
+    let objects = Arc::new(KubeObjects::populate(target.endpoint(leader_index), pod_count).await?);
+    let watches = KubeWatches::open(&target.endpoints, &objects).await?;
+
+    let window = MeasurementWindow::new(plan.warm_up.max(objects.settle_time()), plan.duration);
+    let new_client = |connection, client_index, client_count| {
+        KubeClient::new(connection, Arc::clone(&objects), client_index, client_count)
+    };
+    let load = RunningLoad::start_with(target, plan, &window, new_client).await?;
+    let counters = window.sample_counters(target).await;
     load.wait().await;
-    let mut shown = window.result(&counters);
+
+    let mut result = window.summarize(&counters);
     // A failed request may have changed an object, so the number of events would be unknown.
-    if shown.errors == 0 {
-        let repeated = objects.repeated_percent();
-        match watches.verify(&objects, REPLY_TIMEOUT).await {
-            Ok(events) => shown.note = format!(", all {events} events, {repeated:.0}% sent twice"),
-            Err(error) => (shown.errors, shown.last_error) = (1, format!("{error:#}")),
+    if result.errors == 0 {
+        let retry_percent = objects.retry_percent();
+        match watches.verify(&objects, RESPONSE_TIMEOUT).await {
+            Ok(events) => {
+                result.note = format!(", all {events} events, {retry_percent:.0}% sent twice")
+            }
+            Err(error) => {
+                result.errors = 1;
+                result.last_error = format!("{error:#}");
+            }
         }
     }
-    Ok(shown)
+    Ok(result)
 }
 
-/// Runs the row beside a steady rate of writes. Their CPU time is counted with the row's. Their
-/// share is a few per cent, too small to be subtracted precisely.
-async fn run_beside_writes(target: &Target, plan: &Plan) -> Result<RowResult, GrpcError> {
-    let writes = Row { kind: Kind::Put, loop_: Loop::Open(BACKGROUND_PUTS_PER_SECOND) };
-    let window = Window::new(plan.warm_up, plan.time);
-    let beside = Window::new(plan.warm_up, plan.time);
-    let writing = Load::start(target, &Plan { row: writes, ..*plan }, &beside).await?;
-    let load = Load::start(target, plan, &window).await?;
-    let counters = window.watch(target).await;
+/// Runs the row while puts arrive at a steady rate. The CPU time of the puts is included in the
+/// result: it amounts to a few percent, which is too little to subtract accurately.
+async fn run_with_background_puts(
+    target: &LoadTarget,
+    plan: &RunPlan,
+) -> Result<RowResult, GrpcError> {
+    let put_row =
+        BenchRow { kind: LoadKind::Put, pacing: Pacing::OpenLoop(BACKGROUND_PUTS_PER_SECOND) };
+    let window = MeasurementWindow::new(plan.warm_up, plan.duration);
+    let put_window = MeasurementWindow::new(plan.warm_up, plan.duration);
+
+    let put_load =
+        RunningLoad::start(target, &RunPlan { row: put_row, ..*plan }, &put_window).await?;
+    let load = RunningLoad::start(target, plan, &window).await?;
+    let counters = window.sample_counters(target).await;
     load.wait().await;
-    writing.wait().await;
-    let mut shown = window.result(&counters);
-    let wrote = beside.result(&counters);
-    if wrote.errors > 0 {
-        shown.errors += wrote.errors;
-        shown.last_error = wrote.last_error;
+    put_load.wait().await;
+
+    let mut result = window.summarize(&counters);
+    let put_result = put_window.summarize(&counters);
+    if put_result.errors > 0 {
+        result.errors += put_result.errors;
+        result.last_error = put_result.last_error;
     }
-    Ok(shown)
+    Ok(result)
 }
 
-/// Running clients.
-pub(crate) struct Load {
+/// The client tasks of a running workload.
+pub(crate) struct RunningLoad {
     tasks: Vec<tokio::task::JoinHandle<()>>,
-    window: Window,
+    window: MeasurementWindow,
 }
 
-impl Load {
+impl RunningLoad {
     /// Connects and starts all clients, which stop at the window's end.
     pub(crate) async fn start(
-        target: &Target,
-        plan: &Plan,
-        window: &Window,
-    ) -> Result<Load, GrpcError> {
-        let client =
-            |connection, number, of| Client::new(connection, plan.row.kind, plan.space, number, of);
-        Load::start_with(target, plan, window, client).await
+        target: &LoadTarget,
+        plan: &RunPlan,
+        window: &MeasurementWindow,
+    ) -> Result<RunningLoad, GrpcError> {
+        let new_client = |connection, client_index, client_count| {
+            LoadClient::new(connection, plan.row.kind, plan.key_space, client_index, client_count)
+        };
+        RunningLoad::start_with(target, plan, window, new_client).await
     }
 
-    /// Starts the clients that `client` makes from a connection, a number and the count of all.
+    /// Like [`Self::start`], but creates each client with `new_client(connection, index, count)`.
     async fn start_with<C: Requester>(
-        target: &Target,
-        plan: &Plan,
-        window: &Window,
-        client: impl Fn(Connection, u64, u64) -> C,
-    ) -> Result<Load, GrpcError> {
+        target: &LoadTarget,
+        plan: &RunPlan,
+        window: &MeasurementWindow,
+        new_client: impl Fn(Connection, u64, u64) -> C,
+    ) -> Result<RunningLoad, GrpcError> {
         let mut connections = Vec::new();
-        for number in 0..plan.row.connections() {
-            connections.push(Connection::open(target.endpoint(number)).await?);
+        for index in 0..plan.row.connections() {
+            connections.push(Connection::open(target.endpoint(index)).await?);
         }
-        let schedule = match plan.row.loop_ {
-            Loop::Open(rate) => Some(RequestSchedule::start(rate, window.end)?),
-            Loop::Closed(_) => None,
+
+        let schedule = match plan.row.pacing {
+            Pacing::OpenLoop(rate) => Some(RequestSchedule::start(rate, window.end)?),
+            Pacing::ClosedLoop(_) => None,
         };
-        let clients = plan.row.clients();
-        let tasks = (0..clients)
-            .map(|number| {
-                let connection = connections[number % connections.len()].clone();
-                let client = client(connection, number as u64, clients as u64);
-                tokio::spawn(one_client(client, window.clone(), schedule.clone()))
+
+        let client_count = plan.row.clients();
+        let tasks = (0..client_count)
+            .map(|index| {
+                let connection = connections[index % connections.len()].clone();
+                let client = new_client(connection, index as u64, client_count as u64);
+                tokio::spawn(run_client(client, window.clone(), schedule.clone()))
             })
             .collect();
-        Ok(Load { tasks, window: window.clone() })
+        Ok(RunningLoad { tasks, window: window.clone() })
     }
 
-    /// Waits for the replies to requests in progress.
+    /// Waits for in-flight requests to complete. Each one that times out counts as an error.
     pub(crate) async fn wait(self) {
-        let deadline = self.window.end + REPLY_TIMEOUT;
+        let deadline = self.window.end + RESPONSE_TIMEOUT;
         for task in self.tasks {
-            let stop = task.abort_handle();
+            let abort_handle = task.abort_handle();
             if tokio::time::timeout_at(deadline, task).await.is_err() {
-                stop.abort();
-                self.window.fail(1, format!("no answer within {REPLY_TIMEOUT:?} after the end"));
+                abort_handle.abort();
+                self.window.record_errors(
+                    1,
+                    format!("no answer within {RESPONSE_TIMEOUT:?} after the end"),
+                );
             }
         }
     }
 }
 
-async fn one_client(
+async fn run_client(
     mut client: impl Requester,
-    window: Window,
+    window: MeasurementWindow,
     schedule: Option<Arc<RequestSchedule>>,
 ) {
     loop {
-        // In an open loop, latency counts from the intended start.
-        let began = match &schedule {
+        // In an open loop, latency is measured from the scheduled start.
+        let started_at = match &schedule {
             Some(schedule) => match schedule.next().await {
-                Some(due) => due,
+                Some(scheduled_at) => scheduled_at,
                 None => return,
             },
             None => Instant::now(),
         };
-        if began >= window.end {
+        if started_at >= window.end {
             return;
         }
+
         match client.send_request().await {
-            Ok(()) => window.count(began, Instant::now()),
+            Ok(()) => window.record(started_at, Instant::now()),
             Err(error) => {
-                window.fail(1, error);
-                // Do not retry in a tight loop if the server refuses at once.
+                window.record_errors(1, error);
+                // Avoid a busy loop if the server rejects requests immediately.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

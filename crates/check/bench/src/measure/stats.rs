@@ -1,57 +1,57 @@
 //! Statistics of a comparison: medians, spreads, ratios, and the order of turns.
 
-/// Side of a comparison.
+/// One of the two servers being compared. Also serves as an index into per-side arrays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// The server under test.
-    Ours,
-    /// The server for comparison.
-    Theirs,
+    /// The server under test (`--ours`).
+    Mainstay,
+    /// The server that it is compared with (`--theirs`), usually upstream etcd.
+    Reference,
 }
 
 impl Side {
-    /// Returns the name for output and directories.
+    /// Returns the label used in reports and directory names.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Side::Ours => "ours",
-            Side::Theirs => "theirs",
+            Side::Mainstay => "ours",
+            Side::Reference => "theirs",
         }
     }
 }
 
-/// Returns the order of `rounds` rounds: A B, then B A, and so on. So a gradual change of the
-/// machine's speed affects both sides.
-pub(crate) fn turns(rounds: usize) -> Vec<Side> {
+/// Returns the order in which the sides run: A B, then B A, and so on. Alternating the order makes
+/// a gradual change in the machine's speed affect both sides equally.
+pub(crate) fn turn_order(rounds: usize) -> Vec<Side> {
     (0..rounds)
         .flat_map(|round| match round % 2 {
-            0 => [Side::Ours, Side::Theirs],
-            _ => [Side::Theirs, Side::Ours],
+            0 => [Side::Mainstay, Side::Reference],
+            _ => [Side::Reference, Side::Mainstay],
         })
         .collect()
 }
 
-/// Returns the median, or 0 without values.
+/// Returns the median, or 0 if `values` is empty.
 pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     match values.len() {
         0 => 0.0,
-        n if n % 2 == 1 => values[n / 2],
-        n => (values[n / 2 - 1] + values[n / 2]) / 2.0,
+        len if len % 2 == 1 => values[len / 2],
+        len => (values[len / 2 - 1] + values[len / 2]) / 2.0,
     }
 }
 
-/// Returns the range of the values in per cent of their median, or 0 without values.
+/// Returns the range of the values as a percentage of their median, or 0 if there are none.
 pub(crate) fn spread_percent(values: impl Iterator<Item = f64> + Clone) -> f64 {
-    let middle = median(values.clone());
-    let low = values.clone().fold(f64::INFINITY, f64::min);
-    let high = values.fold(f64::NEG_INFINITY, f64::max);
-    if middle > 0.0 { (high - low) / middle * 100.0 } else { 0.0 }
+    let median_value = median(values.clone());
+    let min_value = values.clone().fold(f64::INFINITY, f64::min);
+    let max_value = values.fold(f64::NEG_INFINITY, f64::max);
+    if median_value > 0.0 { (max_value - min_value) / median_value * 100.0 } else { 0.0 }
 }
 
-/// Returns `a / b`, or `None` if `b` is 0.
-pub(crate) fn ratio(a: f64, b: f64) -> Option<f64> {
-    (b > 0.0).then(|| a / b)
+/// Returns `numerator / denominator`, or `None` unless the denominator is positive.
+pub(crate) fn ratio(numerator: f64, denominator: f64) -> Option<f64> {
+    (denominator > 0.0).then(|| numerator / denominator)
 }
 
 #[cfg(test)]
@@ -59,19 +59,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_go_there_and_back() {
-        let names = |rounds| -> String {
-            turns(rounds).iter().map(|s| if *s == Side::Ours { 'A' } else { 'B' }).collect()
+    fn turn_order_alternates_first_side_each_round() {
+        let format_order = |rounds| -> String {
+            turn_order(rounds)
+                .iter()
+                .map(|side| if *side == Side::Mainstay { 'A' } else { 'B' })
+                .collect()
         };
-        assert_eq!(names(0), "");
-        assert_eq!(names(1), "AB");
-        assert_eq!(names(2), "ABBA");
-        assert_eq!(names(3), "ABBAAB");
-        assert_eq!(names(4), "ABBAABBA");
+        assert_eq!(format_order(0), "");
+        assert_eq!(format_order(1), "AB");
+        assert_eq!(format_order(2), "ABBA");
+        assert_eq!(format_order(3), "ABBAAB");
+        assert_eq!(format_order(4), "ABBAABBA");
     }
 
     #[test]
-    fn the_median_stands_in_the_middle() {
+    fn median_handles_empty_odd_and_even_inputs() {
         assert_eq!(median([].into_iter()), 0.0);
         assert_eq!(median([7.0].into_iter()), 7.0);
         assert_eq!(median([9.0, 1.0].into_iter()), 5.0);
@@ -80,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn the_spread_is_relative_to_the_median() {
+    fn spread_percent_is_relative_to_median() {
         assert_eq!(spread_percent([].into_iter()), 0.0);
         assert_eq!(spread_percent([5.0].into_iter()), 0.0);
         assert_eq!(spread_percent([9.0, 11.0].into_iter()), 20.0);
     }
 
     #[test]
-    fn a_ratio_needs_something_to_compare_with() {
+    fn ratio_is_none_for_zero_denominator() {
         assert_eq!(ratio(1.0, 4.0), Some(0.25));
         assert_eq!(ratio(1.0, 0.0), None);
     }

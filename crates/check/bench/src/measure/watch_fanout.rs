@@ -1,7 +1,7 @@
-//! Benchmark of watch fan-out: many watchers, and how long each event takes to arrive.
+//! The watch fan-out workload, which measures how long events take to reach many watchers.
 //!
-//! The value of a put begins with the put's intended start. So a watcher can compute the event's
-//! latency, which includes the put.
+//! Each value begins with the scheduled start time of its put. From this, a watcher computes the
+//! end-to-end latency of the event, including the put itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,93 +12,110 @@ use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::measure::fanout::Fanout;
-use crate::measure::grpc_client::{Call, Connection, GrpcError, frame};
+use crate::measure::fanout::WatchFanout;
+use crate::measure::grpc_client::{Connection, GrpcCall, GrpcError, encode_message};
 use crate::measure::request_schedule::RequestSchedule;
 use crate::measure::rng::LoadRng;
-use crate::measure::rows::Loop;
-use crate::measure::runner::{Plan, RowResult, Target, Window};
+use crate::measure::rows::Pacing;
+use crate::measure::runner::{LoadTarget, MeasurementWindow, RowResult, RunPlan};
 
 /// Maximum number of puts in flight in an open loop.
-const PUTTERS: usize = 64;
-/// Timeout for events after the last put.
+const OPEN_LOOP_WRITERS: usize = 64;
+/// How long to wait for outstanding events after the last put.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of watchers that a stream creates before it reads the first reply.
+/// Maximum number of create requests that a stream sends before it reads their responses.
 const CREATE_BATCH: u64 = 100;
 
 /// State that all tasks of a run share.
-struct Shared {
-    fanout: Fanout,
-    window: Window,
+struct WatchLoadState {
+    fanout: WatchFanout,
+    window: MeasurementWindow,
+    /// The instant to which the timestamps in values are relative.
     epoch: Instant,
     value_bytes: usize,
-    /// Puts with an intended start in the window that were acknowledged.
+    /// Number of acknowledged puts that were scheduled within the window.
     puts: AtomicU64,
-    /// Events of these puts that arrived.
+    /// Number of events received for those puts.
     events: AtomicU64,
 }
 
-/// Runs the row.
-pub(crate) async fn run(
-    target: &Target,
-    plan: &Plan,
-    fanout: Fanout,
+/// Creates the watchers, sends puts during the window, and checks that all events arrive.
+pub(crate) async fn run_watch_load(
+    target: &LoadTarget,
+    plan: &RunPlan,
+    fanout: WatchFanout,
 ) -> Result<RowResult, GrpcError> {
     let mut connections = Vec::new();
-    for number in 0..fanout.connections() {
-        connections.push(Connection::open(target.endpoint(number)).await?);
+    for connection_index in 0..fanout.connections() {
+        connections.push(Connection::open(target.endpoint(connection_index)).await?);
     }
+
     let mut calls = Vec::new();
-    for stream in 0..fanout.streams {
-        let connection = &connections[(stream % connections.len() as u64) as usize];
-        calls.push(create(connection, fanout, stream).await?);
+    for stream_index in 0..fanout.streams {
+        let connection = &connections[(stream_index % connections.len() as u64) as usize];
+        calls.push(open_watch_stream(connection, fanout, stream_index).await?);
     }
-    let putting = Connection::open(target.endpoint(0)).await?;
-    let shared = Arc::new(Shared {
+    let put_connection = Connection::open(target.endpoint(0)).await?;
+
+    let state = Arc::new(WatchLoadState {
         fanout,
-        window: Window::new(plan.warm_up, plan.time),
+        window: MeasurementWindow::new(plan.warm_up, plan.duration),
         epoch: Instant::now(),
-        value_bytes: plan.space.value_bytes.max(8),
+        value_bytes: plan.key_space.value_bytes.max(8),
         puts: AtomicU64::new(0),
         events: AtomicU64::new(0),
     });
     let readers: Vec<_> =
-        calls.into_iter().map(|call| tokio::spawn(read(call, Arc::clone(&shared)))).collect();
-    let putters = start_putters(&putting, plan, &shared)?;
-    let counters = shared.window.watch(target).await;
-    for putter in putters {
-        putter.await.map_err(|e| GrpcError::Malformed(e.to_string()))?;
+        calls.into_iter().map(|call| tokio::spawn(read_events(call, Arc::clone(&state)))).collect();
+    let writers = spawn_writers(&put_connection, plan, &state)?;
+
+    let counters = state.window.sample_counters(target).await;
+    for writer in writers {
+        writer.await.map_err(|error| GrpcError::Malformed(error.to_string()))?;
     }
-    wait_for_events(&shared).await;
-    readers.iter().for_each(tokio::task::JoinHandle::abort);
-    Ok(shared.window.result(&counters))
+    wait_for_events(&state).await;
+
+    for reader in &readers {
+        reader.abort();
+    }
+    Ok(state.window.summarize(&counters))
 }
 
-fn key(number: u64) -> Bytes {
+fn watched_key(number: u64) -> Bytes {
     Bytes::from(format!("watched/{number:010}"))
 }
 
-/// Opens stream `number` and creates its watchers in batches. Returns when all are created.
-async fn create(connection: &Connection, fanout: Fanout, number: u64) -> Result<Call, GrpcError> {
-    let mut call = connection.stream("/etcdserverpb.Watch/Watch").await?;
-    let mine: Vec<u64> = (number..fanout.watchers).step_by(fanout.streams as usize).collect();
-    for some in mine.chunks(CREATE_BATCH as usize) {
-        for watcher in some {
-            let (key, range_end) = match fanout.own_key {
-                true => (key(*watcher), Bytes::new()),
-                false => (Bytes::from_static(b"watched/"), Bytes::from_static(b"watched0")),
+/// Opens a watch stream and creates its share of the watchers in batches.
+async fn open_watch_stream(
+    connection: &Connection,
+    fanout: WatchFanout,
+    stream_index: u64,
+) -> Result<GrpcCall, GrpcError> {
+    let mut call = connection.open_stream("/etcdserverpb.Watch/Watch").await?;
+    let watcher_numbers: Vec<u64> =
+        (stream_index..fanout.watchers).step_by(fanout.streams as usize).collect();
+
+    for watcher_batch in watcher_numbers.chunks(CREATE_BATCH as usize) {
+        for watcher in watcher_batch {
+            let (key, range_end) = if fanout.has_key_per_watcher {
+                (watched_key(*watcher), Bytes::new())
+            } else {
+                (Bytes::from_static(b"watched/"), Bytes::from_static(b"watched0"))
             };
-            let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+            let create_request = pb::WatchCreateRequest { key, range_end, ..Default::default() };
             let request = pb::WatchRequest {
-                request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+                request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create_request)),
             };
-            call.send(frame(&request), false)?;
+            call.send(encode_message(&request), false)?;
         }
-        for _ in some {
-            let message = call.next().await?;
-            let message = message.ok_or_else(|| GrpcError::Malformed("the stream ended".into()))?;
-            let answer = decode(message)?;
-            if !answer.created || answer.canceled {
+
+        for _ in watcher_batch {
+            let message = call
+                .next()
+                .await?
+                .ok_or_else(|| GrpcError::Malformed("the stream ended".into()))?;
+            let response = decode_response(message)?;
+            if !response.created || response.canceled {
                 return Err(GrpcError::Malformed("a watcher was not created".into()));
             }
         }
@@ -106,113 +123,133 @@ async fn create(connection: &Connection, fanout: Fanout, number: u64) -> Result<
     Ok(call)
 }
 
-async fn read(mut call: Call, shared: Arc<Shared>) {
+async fn read_events(mut call: GrpcCall, state: Arc<WatchLoadState>) {
     loop {
-        let answer = match call.next().await {
-            Ok(Some(message)) => decode(message),
+        let result = match call.next().await {
+            Ok(Some(message)) => decode_response(message),
             Ok(None) => Err(GrpcError::Malformed("the watch stream ended".into())),
             Err(error) => Err(error),
         };
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(error) => return shared.window.fail(1, error),
+        let response = match result {
+            Ok(response) => response,
+            Err(error) => {
+                state.window.record_errors(1, error);
+                return;
+            }
         };
+
         let now = Instant::now();
-        for event in answer.events {
-            let Some(meant) = event.kv.and_then(|kv| sent_at(&shared, &kv.value)) else {
-                shared.window.fail(1, "an event without a time");
+        for event in response.events {
+            let Some(scheduled_at) =
+                event.kv.and_then(|kv| decode_scheduled_time(&state, &kv.value))
+            else {
+                state.window.record_errors(1, "an event without a time");
                 continue;
             };
-            shared.window.count(meant, now);
-            if (shared.window.begin..shared.window.end).contains(&meant) {
-                shared.events.fetch_add(1, Ordering::Relaxed);
+            state.window.record(scheduled_at, now);
+            if (state.window.start..state.window.end).contains(&scheduled_at) {
+                state.events.fetch_add(1, Ordering::Relaxed);
             }
         }
-        if answer.canceled {
-            return shared.window.fail(1, "a watcher was canceled");
+
+        if response.canceled {
+            state.window.record_errors(1, "a watcher was canceled");
+            return;
         }
     }
 }
 
-fn sent_at(shared: &Shared, value: &[u8]) -> Option<Instant> {
-    let nanos = u64::from_be_bytes(value.get(..8)?.try_into().ok()?);
-    shared.epoch.checked_add(Duration::from_nanos(nanos))
+fn decode_scheduled_time(state: &WatchLoadState, value: &[u8]) -> Option<Instant> {
+    let offset_ns = u64::from_be_bytes(value.get(..8)?.try_into().ok()?);
+    state.epoch.checked_add(Duration::from_nanos(offset_ns))
 }
 
-fn start_putters(
+fn spawn_writers(
     connection: &Connection,
-    plan: &Plan,
-    shared: &Arc<Shared>,
+    plan: &RunPlan,
+    state: &Arc<WatchLoadState>,
 ) -> Result<Vec<tokio::task::JoinHandle<()>>, GrpcError> {
-    let (count, schedule) = match plan.row.loop_ {
-        Loop::Closed(clients) => (clients, None),
-        Loop::Open(rate) => (PUTTERS, Some(RequestSchedule::start(rate, shared.window.end)?)),
+    let (writer_count, schedule) = match plan.row.pacing {
+        Pacing::ClosedLoop(clients) => (clients, None),
+        Pacing::OpenLoop(rate) => {
+            (OPEN_LOOP_WRITERS, Some(RequestSchedule::start(rate, state.window.end)?))
+        }
     };
-    Ok((0..count)
-        .map(|number| {
-            let task = put(connection.clone(), Arc::clone(shared), schedule.clone(), number as u64);
+
+    Ok((0..writer_count)
+        .map(|index| {
+            let task =
+                run_writer(connection.clone(), Arc::clone(state), schedule.clone(), index as u64);
             tokio::spawn(task)
         })
         .collect())
 }
 
-async fn put(
+async fn run_writer(
     connection: Connection,
-    shared: Arc<Shared>,
+    state: Arc<WatchLoadState>,
     schedule: Option<Arc<RequestSchedule>>,
     seed: u64,
 ) {
     let mut rng = LoadRng::new(seed);
     loop {
-        let meant = match &schedule {
+        let scheduled_at = match &schedule {
             Some(schedule) => match schedule.next().await {
-                Some(due) => due,
+                Some(scheduled_at) => scheduled_at,
                 None => return,
             },
             None => Instant::now(),
         };
-        if meant >= shared.window.end {
+        if scheduled_at >= state.window.end {
             return;
         }
-        let mut value = vec![b'v'; shared.value_bytes];
-        let age = meant.saturating_duration_since(shared.epoch).as_nanos() as u64;
-        value[..8].copy_from_slice(&age.to_be_bytes());
+
+        let mut value = vec![b'v'; state.value_bytes];
+        let offset_ns = scheduled_at.saturating_duration_since(state.epoch).as_nanos() as u64;
+        value[..8].copy_from_slice(&offset_ns.to_be_bytes());
         let request = pb::PutRequest {
-            key: key(rng.below(shared.fanout.watchers)),
+            key: watched_key(rng.below(state.fanout.watchers)),
             value: Bytes::from(value),
             ..Default::default()
         };
-        match connection.unary_bytes("/etcdserverpb.KV/Put", frame(&request)).await {
-            Ok(_) if meant >= shared.window.begin => {
-                shared.puts.fetch_add(1, Ordering::Relaxed);
+
+        match connection.unary_bytes("/etcdserverpb.KV/Put", encode_message(&request)).await {
+            Ok(_) if scheduled_at >= state.window.start => {
+                state.puts.fetch_add(1, Ordering::Relaxed);
             }
             Ok(_) => {}
-            Err(error) => return shared.window.fail(1, error),
+            Err(error) => {
+                state.window.record_errors(1, error);
+                return;
+            }
         }
     }
 }
 
-async fn wait_for_events(shared: &Shared) {
-    let expected = shared.puts.load(Ordering::Relaxed) * shared.fanout.deliveries_per_put();
+async fn wait_for_events(state: &WatchLoadState) {
+    let expected = state.puts.load(Ordering::Relaxed) * state.fanout.deliveries_per_put();
     let deadline = Instant::now() + EVENT_TIMEOUT;
     loop {
-        let events = shared.events.load(Ordering::Relaxed);
+        let events = state.events.load(Ordering::Relaxed);
         if events == expected {
             return;
         }
         if Instant::now() > deadline {
-            let wrong = events.abs_diff(expected);
-            return shared.window.fail(wrong, format!("{events} events of {expected} arrived"));
+            let mismatch_count = events.abs_diff(expected);
+            state
+                .window
+                .record_errors(mismatch_count, format!("{events} events of {expected} arrived"));
+            return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn decode(message: Bytes) -> Result<Delivery, GrpcError> {
-    Delivery::decode(message).map_err(|e| GrpcError::Malformed(e.to_string()))
+fn decode_response(message: Bytes) -> Result<Delivery, GrpcError> {
+    Delivery::decode(message).map_err(|error| GrpcError::Malformed(error.to_string()))
 }
 
-/// WatchResponse with only the fields that are read, which saves CPU time.
+/// The fields of `WatchResponse` that the benchmark needs. Skipping the others saves CPU time.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Delivery {
     #[prost(bool, tag = "3")]
@@ -223,12 +260,14 @@ struct Delivery {
     events: Vec<Event>,
 }
 
+/// The subset of `mvccpb.Event` that the benchmark decodes.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Event {
     #[prost(message, optional, tag = "2")]
     kv: Option<Value>,
 }
 
+/// The subset of `mvccpb.KeyValue` that the benchmark decodes.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Value {
     #[prost(bytes = "bytes", tag = "5")]
@@ -240,20 +279,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_watchers_and_streams() {
-        let fanout = Fanout::parse("1000s100", false).expect("a fan");
+    fn parse_fanout_validates_watcher_and_stream_counts() {
+        let fanout = WatchFanout::parse("1000s100", false).expect("the fanout is valid");
         assert_eq!(
             (fanout.watchers, fanout.streams, fanout.deliveries_per_put()),
             (1000, 100, 1000)
         );
-        assert_eq!(Fanout::parse("10s2", true).expect("a fan").deliveries_per_put(), 1);
+        assert_eq!(
+            WatchFanout::parse("10s2", true).expect("the fanout is valid").deliveries_per_put(),
+            1
+        );
+
         for text in ["", "10", "0s1", "1s2", "5s0", "s"] {
-            assert!(Fanout::parse(text, false).is_none(), "{text}");
+            assert!(WatchFanout::parse(text, false).is_none(), "{text}");
         }
     }
 
     #[test]
-    fn reads_the_fields_of_a_real_response() {
+    fn decode_response_extracts_flags_and_values_from_full_watch_response() {
         let kv = mainstay_proto::mvccpb::KeyValue {
             key: "k".into(),
             value: "12345678rest".into(),
@@ -262,10 +305,20 @@ mod tests {
         };
         let event = mainstay_proto::mvccpb::Event { kv: Some(kv), ..Default::default() };
         let response = pb::WatchResponse { watch_id: 5, events: vec![event], ..Default::default() };
-        let read = decode(response.encode_to_vec().into()).expect("decodes");
-        assert!(!read.created && !read.canceled);
-        assert_eq!(read.events[0].kv.as_ref().expect("a kv").value, "12345678rest");
-        let created = pb::WatchResponse { created: true, ..Default::default() };
-        assert!(decode(created.encode_to_vec().into()).expect("decodes").created);
+
+        let delivery =
+            decode_response(response.encode_to_vec().into()).expect("the response is valid");
+        assert!(!delivery.created && !delivery.canceled);
+        assert_eq!(
+            delivery.events[0].kv.as_ref().expect("the event has a key-value pair").value,
+            "12345678rest"
+        );
+
+        let created_response = pb::WatchResponse { created: true, ..Default::default() };
+        assert!(
+            decode_response(created_response.encode_to_vec().into())
+                .expect("the response is valid")
+                .created
+        );
     }
 }

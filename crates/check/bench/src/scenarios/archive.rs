@@ -1,4 +1,4 @@
-//! Benchmark of the archive: what it costs, what a loss of all members loses, and its replay.
+//! Benchmarks the archive: its overhead, the writes lost when all members die, and replay speed.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,123 +7,178 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::Connection;
-use crate::measure::loads::{key, revision};
+use crate::measure::loads::{fetch_revision, numbered_key};
 use crate::measure::process::MB;
-use crate::measure::report::{Line, print_line};
-use crate::measure::rows::Row;
-use crate::measure::servers::{Server, remove};
+use crate::measure::report::{RowComparison, print_line};
+use crate::measure::rows::BenchRow;
+use crate::measure::servers::{ServerProcess, remove_data_dir};
 use crate::measure::stats::{Side, median};
-use crate::scenarios::cluster::Cluster;
-use crate::scenarios::compare::{Pair, compare};
+use crate::scenarios::cluster::BenchCluster;
+use crate::scenarios::compare::{ComparisonConfig, compare_members};
 
-/// Keys of the replay, and the bytes of each value. They stay below the size that asks for a base.
-const REPLAYED: (u64, usize) = (200_000, 1024);
-/// Time between two puts before a kill.
+/// Number of puts to replay. Their total size stays below the threshold that triggers a new base.
+const REPLAY_PUTS: u64 = 200_000;
+const REPLAY_VALUE_BYTES: usize = 1024;
+/// Interval between the puts that are sent before the cluster is killed.
 const PUT_INTERVAL: Duration = Duration::from_millis(1);
-/// Time in which the archive has to get a revision.
+/// How long to wait for a revision to appear in the archive.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the pair with an archive in a directory on our side.
-pub(crate) fn with_archive(mut pair: Pair) -> anyhow::Result<Pair> {
-    pair.directory = std::path::absolute(&pair.directory)?;
-    pair.flags[0].push(format!("--archive-url=file://{}/archive", pair.directory.display()));
-    Ok(pair)
+/// Configures the Mainstay side to archive into a local directory.
+pub(crate) fn enable_archive(mut config: ComparisonConfig) -> anyhow::Result<ComparisonConfig> {
+    config.directory = std::path::absolute(&config.directory)?;
+    let archive_flag = format!("--archive-url=file://{}/archive", config.directory.display());
+    config.flags[Side::Mainstay as usize].push(archive_flag);
+    Ok(config)
 }
 
-/// Prints the figures of loss and replay, and returns the rows with and without the archive.
-pub(crate) async fn archive(pair: &Pair, rows: &[Row], kills: u32) -> anyhow::Result<Vec<Line>> {
-    let store = pair.directory.join("archive");
-    remove(&store)?;
-    let lines = compare(pair, rows, false).await?;
-    let mut ages = Vec::new();
-    for kill in 0..kills {
-        remove(&store)?;
-        // The kills fall on all parts of the interval between two objects.
-        let time = Duration::from_secs(3) + Duration::from_secs(1) * kill / kills;
-        ages.push(oldest_lost(pair, &store, time).await?.as_secs_f64());
+/// Prints data loss and replay speed. Returns the results of `rows` with and without the archive.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    rows: &[BenchRow],
+    kill_count: u32,
+) -> anyhow::Result<Vec<RowComparison>> {
+    let archive_dir = config.directory.join("archive");
+    remove_data_dir(&archive_dir)?;
+    let comparisons = compare_members(config, rows, false).await?;
+
+    let mut loss_seconds = Vec::new();
+    for kill_index in 0..kill_count {
+        remove_data_dir(&archive_dir)?;
+        // Spread the kills evenly over the one-second interval between two log objects.
+        let write_duration =
+            Duration::from_secs(3) + Duration::from_secs(1) * kill_index / kill_count;
+        loss_seconds
+            .push(measure_data_loss(config, &archive_dir, write_duration).await?.as_secs_f64());
     }
-    remove(&store)?;
-    let speed = replay(pair, &store).await?;
-    remove(&store)?;
+
+    remove_data_dir(&archive_dir)?;
+    let mb_per_second = measure_replay_speed(config, &archive_dir).await?;
+    remove_data_dir(&archive_dir)?;
+
     print_line("\n| figure | |\n| --- | --- |");
-    let lost = format!("oldest missing write after {kills} kills of three members, s");
-    print_line(&format!("| {lost}: median | {:.2} |", median(ages.iter().copied())));
-    print_line(&format!("| {lost}: highest | {:.2} |", ages.iter().copied().fold(0.0, f64::max)));
+    let metric_name = format!("oldest missing write after {kill_count} kills of three members, s");
+    print_line(&format!("| {metric_name}: median | {:.2} |", median(loss_seconds.iter().copied())));
     print_line(&format!(
-        "| export of {} puts of {} B, MB per second | {speed:.0} |",
-        REPLAYED.0, REPLAYED.1
+        "| {metric_name}: highest | {:.2} |",
+        loss_seconds.iter().copied().fold(0.0, f64::max)
     ));
-    Ok(lines)
+    print_line(&format!(
+        "| export of {REPLAY_PUTS} puts of {REPLAY_VALUE_BYTES} B, MB per second | \
+         {mb_per_second:.0} |"
+    ));
+    Ok(comparisons)
 }
 
-fn etcdutl(pair: &Pair, command: &str, store: &Path, more: &[&str]) -> anyhow::Result<Vec<u8>> {
-    let mut etcdutl = Command::new(pair.ours.with_file_name("etcdutl"));
-    let told =
-        etcdutl.args(["archive", command]).arg(store).args(more).output().context("etcdutl")?;
-    ensure!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
-    Ok(told.stdout)
+/// Runs a subcommand of `etcdutl archive` and returns its stdout.
+fn run_archive_command(
+    config: &ComparisonConfig,
+    command: &str,
+    archive_dir: &Path,
+    extra_args: &[&str],
+) -> anyhow::Result<Vec<u8>> {
+    let output = Command::new(config.mainstay_binary.with_file_name("etcdutl"))
+        .args(["archive", command])
+        .arg(archive_dir)
+        .args(extra_args)
+        .output()
+        .context("etcdutl")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(output.stdout)
 }
 
 /// Returns the last revision that the archive can restore.
-fn archived(pair: &Pair, store: &Path) -> anyhow::Result<i64> {
-    let all: serde_json::Value =
-        serde_json::from_slice(&etcdutl(pair, "status", store, &["-w=json"])?)?;
+fn last_archived_revision(config: &ComparisonConfig, archive_dir: &Path) -> anyhow::Result<i64> {
+    let status_json = run_archive_command(config, "status", archive_dir, &["-w=json"])?;
+    let timelines: serde_json::Value = serde_json::from_slice(&status_json)?;
     ensure!(
-        all[0]["bases"].as_u64() > Some(0) && all[1].is_null(),
-        "no base, or two timelines: {all}"
+        timelines[0]["bases"].as_u64() > Some(0) && timelines[1].is_null(),
+        "no base, or two timelines: {timelines}"
     );
-    all[0]["lastRevision"].as_i64().context("no revision")
+    timelines[0]["lastRevision"].as_i64().context("no revision")
 }
 
-async fn until_archived(pair: &Pair, store: &Path, revision: i64) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while !archived(pair, store).is_ok_and(|last| last >= revision) {
-        ensure!(begun.elapsed() < ARCHIVE_TIMEOUT, "revision {revision} is not archived");
+async fn wait_until_archived(
+    config: &ComparisonConfig,
+    archive_dir: &Path,
+    revision: i64,
+) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while !last_archived_revision(config, archive_dir)
+        .is_ok_and(|last_revision| last_revision >= revision)
+    {
+        ensure!(started_at.elapsed() < ARCHIVE_TIMEOUT, "revision {revision} is not archived");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
 }
 
-/// Writes for some time, and kills all members. Returns the age of the oldest acknowledged write
-/// that the archive lacks.
-async fn oldest_lost(pair: &Pair, store: &Path, time: Duration) -> anyhow::Result<Duration> {
-    let cluster = Cluster::start(pair, Side::Ours, None, None).await?;
-    until_archived(pair, store, 1).await?;
+/// Writes for `duration`, then kills all members. Returns the age of the oldest acknowledged write
+/// that is missing from the archive.
+async fn measure_data_loss(
+    config: &ComparisonConfig,
+    archive_dir: &Path,
+    duration: Duration,
+) -> anyhow::Result<Duration> {
+    let cluster = BenchCluster::start(config, Side::Mainstay, None, None).await?;
+    wait_until_archived(config, archive_dir, 1).await?;
     let connection = Connection::open(&cluster.members[0].server.endpoint).await?;
-    let begun = Instant::now();
-    let mut acknowledged = Vec::new();
-    let mut ticks = tokio::time::interval(PUT_INTERVAL);
-    while begun.elapsed() < time {
-        ticks.tick().await;
-        let put = pb::PutRequest { key: key(0), value: "v".into(), ..Default::default() };
+
+    let started_at = Instant::now();
+    let mut acknowledged_puts = Vec::new();
+    let mut ticker = tokio::time::interval(PUT_INTERVAL);
+    while started_at.elapsed() < duration {
+        ticker.tick().await;
+        let put = pb::PutRequest { key: numbered_key(0), value: "v".into(), ..Default::default() };
         let response: pb::PutResponse = connection.unary("/etcdserverpb.KV/Put", &put).await?;
-        acknowledged.push((response.header.context("no header")?.revision, Instant::now()));
+        acknowledged_puts.push((response.header.context("no header")?.revision, Instant::now()));
     }
-    let killed = Instant::now();
+
+    let killed_at = Instant::now();
     drop(cluster);
-    let last = archived(pair, store)?;
-    let oldest = acknowledged.into_iter().find(|(revision, _)| *revision > last);
-    Ok(oldest.map_or(Duration::ZERO, |(_, at)| killed - at))
+
+    let last_revision = last_archived_revision(config, archive_dir)?;
+    let oldest_lost_put =
+        acknowledged_puts.into_iter().find(|(revision, _)| *revision > last_revision);
+    Ok(oldest_lost_put.map_or(Duration::ZERO, |(_, acknowledged_at)| killed_at - acknowledged_at))
 }
 
-/// Returns the megabytes of keys and values that an export replays in a second.
-async fn replay(pair: &Pair, store: &Path) -> anyhow::Result<f64> {
-    let recipe = pair.recipe(Side::Ours, None);
-    let (keys, value_bytes) = REPLAYED;
-    remove(&recipe.data_dir)?;
-    let (server, _) = Server::start(&recipe).await?;
-    until_archived(pair, store, 1).await?;
-    let plan =
-        Fill { keys, among: Some(keys / 10), value_bytes, batch: 1, clients: 256, connections: 16 };
-    fill(&server.endpoint, plan).await?;
-    until_archived(pair, store, revision(&server.endpoint).await?).await?;
+/// Returns how many megabytes of keys and values `etcdutl archive export` replays per second.
+async fn measure_replay_speed(
+    config: &ComparisonConfig,
+    archive_dir: &Path,
+) -> anyhow::Result<f64> {
+    let spec = config.server_spec(Side::Mainstay, None);
+    remove_data_dir(&spec.data_dir)?;
+    let (server, _) = ServerProcess::start(&spec).await?;
+    wait_until_archived(config, archive_dir, 1).await?;
+
+    let plan = FillPlan {
+        key_count: REPLAY_PUTS,
+        random_key_bound: Some(REPLAY_PUTS / 10),
+        value_bytes: REPLAY_VALUE_BYTES,
+        batch_size: 1,
+        clients: 256,
+        connections: 16,
+    };
+    fill_keys(&server.endpoint, plan).await?;
+    let last_revision = fetch_revision(&server.endpoint).await?;
+    wait_until_archived(config, archive_dir, last_revision).await?;
     server.kill();
-    let file = recipe.data_dir.join("export.db");
-    let begun = Instant::now();
-    etcdutl(pair, "export", store, &["--latest", &file.display().to_string()])?;
-    let bytes = keys as f64 * (key(0).len() + value_bytes) as f64;
-    let speed = bytes / MB / begun.elapsed().as_secs_f64();
-    remove(&recipe.data_dir).map(|()| speed)
+
+    let export_path = spec.data_dir.join("export.db");
+    let started_at = Instant::now();
+    run_archive_command(
+        config,
+        "export",
+        archive_dir,
+        &["--latest", &export_path.display().to_string()],
+    )?;
+    let replayed_bytes = REPLAY_PUTS as f64 * (numbered_key(0).len() + REPLAY_VALUE_BYTES) as f64;
+    let mb_per_second = replayed_bytes / MB / started_at.elapsed().as_secs_f64();
+
+    remove_data_dir(&spec.data_dir)?;
+    Ok(mb_per_second)
 }

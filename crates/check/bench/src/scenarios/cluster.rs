@@ -1,209 +1,232 @@
-//! Compares two clusters of three members in turns, row by row.
+//! Starts three-member clusters and compares them row by row.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{Hosts, free_ports};
+use mainstay_testing::Hosts;
 
 use crate::measure::grpc_client::Connection;
 use crate::measure::process;
-use crate::measure::report::{self, Line, print_line};
-use crate::measure::rows::Row;
-use crate::measure::runner::{Plan, RowResult, Target, run};
-use crate::measure::servers::{Certificates, Recipe, Server, ServerHost, remove};
+use crate::measure::report::{self, RowComparison, print_line};
+use crate::measure::rows::BenchRow;
+use crate::measure::runner::{LoadTarget, RowResult, RunPlan, run_row};
+use crate::measure::servers::{
+    Certificates, ServerHost, ServerPorts, ServerProcess, ServerSpec, remove_data_dir,
+};
 use crate::measure::stats::Side;
-use crate::scenarios::compare::Pair;
+use crate::scenarios::compare::ComparisonConfig;
 
-/// Number of members.
-pub(crate) const MEMBERS: usize = 3;
-/// Timeout for a cluster to start.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const MEMBER_COUNT: usize = 3;
+/// How long to wait for the cluster to elect a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs all rows on both sides, in turns.
-pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> anyhow::Result<Vec<Line>> {
-    let certificates = pair.certificates(tls)?;
-    let mut lines: Vec<Line> = rows.iter().map(|row| Line::new(*row)).collect();
-    for (turn, side) in pair.turns().into_iter().enumerate() {
+/// Runs all rows on both sides, with a fresh cluster for each turn.
+pub(crate) async fn compare_clusters(
+    config: &ComparisonConfig,
+    rows: &[BenchRow],
+    use_tls: bool,
+) -> anyhow::Result<Vec<RowComparison>> {
+    let certificates = config.generate_certificates(use_tls)?;
+    let mut comparisons: Vec<RowComparison> =
+        rows.iter().map(|row| RowComparison::new(*row)).collect();
+
+    for (turn, side) in config.turn_order().into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
             side.name(),
             process::load_average()
         ));
-        let shown = one_turn(pair, side, certificates.as_ref(), rows).await?;
-        for (line, shown) in lines.iter_mut().zip(shown) {
-            line.of(side).push(shown);
+        let results = run_turn(config, side, certificates.as_ref(), rows).await?;
+        for (comparison, result) in comparisons.iter_mut().zip(results) {
+            comparison.results_mut(side).push(result);
         }
     }
-    Ok(lines)
+    Ok(comparisons)
 }
 
-async fn one_turn(
-    pair: &Pair,
+async fn run_turn(
+    config: &ComparisonConfig,
     side: Side,
     certificates: Option<&Certificates>,
-    rows: &[Row],
+    rows: &[BenchRow],
 ) -> anyhow::Result<Vec<RowResult>> {
-    let mut cluster = Cluster::start(pair, side, certificates, None).await?;
+    let mut cluster = BenchCluster::start(config, side, certificates, None).await?;
     let name = side.name();
-    let leader = cluster.leader().await?;
-    let endpoint = &cluster.members[leader].server.endpoint;
-    let space = pair.fill_for(rows, endpoint).await.with_context(|| name.to_string())?;
-    let mut all = Vec::new();
+    let leader_index = cluster.wait_for_leader().await?;
+    let endpoint = &cluster.members[leader_index].server.endpoint;
+    let key_space =
+        config.fill_if_needed(rows, endpoint).await.with_context(|| name.to_string())?;
+
+    let mut results = Vec::new();
     for row in rows {
-        let plan = Plan { row: *row, space, warm_up: pair.warm_up, time: pair.time };
-        let target = cluster.target(cluster.leader().await?);
-        let shown = run(&target, &plan).await;
-        cluster.check().with_context(|| format!("{name}: {row}"))?;
-        let shown = shown.with_context(|| format!("{name}: {row}"))?;
-        report::print_result(name, row, &shown);
-        all.push(shown);
+        let plan =
+            RunPlan { row: *row, key_space, warm_up: config.warm_up, duration: config.duration };
+        let target = cluster.target(cluster.wait_for_leader().await?);
+        let result = run_row(&target, &plan).await;
+        // Report a member crash in preference to the request error that it causes.
+        cluster.ensure_running().with_context(|| format!("{name}: {row}"))?;
+        let result = result.with_context(|| format!("{name}: {row}"))?;
+
+        report::print_result(name, row, &result);
+        results.push(result);
     }
-    Ok(all)
+    Ok(results)
 }
 
-/// Running member, and the recipe to restart it.
+/// A running member, and the settings needed to restart it.
 pub(crate) struct RunningMember<'a> {
-    pub(crate) server: Server,
-    pub(crate) recipe: Recipe<'a>,
+    pub(crate) server: ServerProcess,
+    pub(crate) spec: ServerSpec<'a>,
 }
 
-/// Cluster of one side. Dropping it removes its directories.
-pub(crate) struct Cluster<'a> {
+/// A running cluster. Dropping it kills the members and removes their data directories.
+pub(crate) struct BenchCluster<'a> {
     pub(crate) members: Vec<RunningMember<'a>>,
 }
 
-const NAMES: [&str; MEMBERS] = ["one", "two", "three"];
+const MEMBER_NAMES: [&str; MEMBER_COUNT] = ["one", "two", "three"];
 
-impl<'a> Cluster<'a> {
-    /// Starts all members, each on its own host if `pair` has hosts, and waits until all reply.
+impl<'a> BenchCluster<'a> {
+    /// Starts all members and waits until they are ready. With `hosts`, each runs on its own host.
     pub(crate) async fn start(
-        pair: &'a Pair,
+        config: &'a ComparisonConfig,
         side: Side,
         certificates: Option<&'a Certificates>,
         hosts: Option<&'a Hosts>,
-    ) -> anyhow::Result<Cluster<'a>> {
-        Cluster::start_members(pair.recipe(side, certificates), hosts, &[]).await
+    ) -> anyhow::Result<BenchCluster<'a>> {
+        BenchCluster::start_members(config.server_spec(side, certificates), hosts, &[]).await
     }
 
-    /// Starts all members on loopback with these flags.
-    pub(crate) async fn start_with(
-        pair: &'a Pair,
+    /// Starts all members on loopback, with `flags` in place of the side's configured flags.
+    pub(crate) async fn start_with_flags(
+        config: &'a ComparisonConfig,
         side: Side,
         flags: &[String],
-    ) -> anyhow::Result<Cluster<'a>> {
-        let recipe = Recipe { flags: flags.to_vec(), ..pair.recipe(side, None) };
-        Cluster::start_members(recipe, None, &[]).await
+    ) -> anyhow::Result<BenchCluster<'a>> {
+        let spec = ServerSpec { flags: flags.to_vec(), ..config.server_spec(side, None) };
+        BenchCluster::start_members(spec, None, &[]).await
     }
 
     /// Starts all members, each on its own host and with its data on its own disk.
     pub(crate) async fn start_on_disks(
-        pair: &'a Pair,
+        config: &'a ComparisonConfig,
         side: Side,
         hosts: &'a Hosts,
         disks: &[&Path],
-    ) -> anyhow::Result<Cluster<'a>> {
-        Cluster::start_members(pair.recipe(side, None), Some(hosts), disks).await
+    ) -> anyhow::Result<BenchCluster<'a>> {
+        BenchCluster::start_members(config.server_spec(side, None), Some(hosts), disks).await
     }
 
-    /// Starts the members. `like` is the recipe that they share, with their common directory. That
-    /// has only the output of a member with one of `disks`.
+    /// Starts the members with settings derived from `template`. A member with an entry in `disks`
+    /// stores its data there, but still writes its log to the template's directory.
     async fn start_members(
-        like: Recipe<'a>,
+        template: ServerSpec<'a>,
         hosts: Option<&'a Hosts>,
         disks: &[&Path],
-    ) -> anyhow::Result<Cluster<'a>> {
-        let mut ports = Vec::new();
-        while ports.len() < MEMBERS {
-            ports.push(free_ports());
-        }
-        let host_of = |n: usize| ServerHost(hosts.map(|hosts| (hosts, n)));
+    ) -> anyhow::Result<BenchCluster<'a>> {
+        let ports: Vec<_> = (0..MEMBER_COUNT).map(|_| ServerPorts::allocate()).collect();
+        let member_host = |index: usize| ServerHost(hosts.map(|hosts| (hosts, index)));
+        let peer_address =
+            |index: usize| format!("{}:{}", member_host(index).address(), ports[index].peer);
+
         let mut members = Vec::new();
-        for (n, name) in NAMES.into_iter().enumerate() {
-            let listens = |of: usize| format!("{}:{}", host_of(of).address(), ports[of].1);
-            let others = (0..MEMBERS).filter(|other| *other != n);
-            let on_disk = disks.get(n).map(|disk| format!("--data-dir={}/data", disk.display()));
-            let recipe = Recipe {
+        for (index, name) in MEMBER_NAMES.into_iter().enumerate() {
+            let peers = (0..MEMBER_COUNT)
+                .filter(|peer| *peer != index)
+                .map(|peer| (MEMBER_NAMES[peer].to_owned(), peer_address(peer)))
+                .collect();
+            let data_dir_flag =
+                disks.get(index).map(|disk| format!("--data-dir={}/data", disk.display()));
+            let spec = ServerSpec {
                 name,
-                data_dir: like.data_dir.with_file_name(format!("{}-{name}.etcd", like.name)),
-                ports: ports[n],
-                host: host_of(n),
-                others: others.map(|of| (NAMES[of].to_owned(), listens(of))).collect(),
-                flags: like.flags.iter().cloned().chain(on_disk).collect(),
-                ..like.clone()
+                data_dir: template
+                    .data_dir
+                    .with_file_name(format!("{}-{name}.etcd", template.name)),
+                ports: ports[index],
+                host: member_host(index),
+                peers,
+                flags: template.flags.iter().cloned().chain(data_dir_flag).collect(),
+                ..template.clone()
             };
-            remove(&recipe.data_dir)?;
-            members.push(RunningMember { server: Server::spawn(&recipe)?, recipe });
+
+            remove_data_dir(&spec.data_dir)?;
+            members.push(RunningMember { server: ServerProcess::spawn(&spec)?, spec });
         }
-        let mut cluster = Cluster { members };
+
+        let mut cluster = BenchCluster { members };
         cluster.wait_ready().await?;
         Ok(cluster)
     }
 
-    /// Waits until every member replies to a linearizable read.
+    /// Waits until every member serves a linearizable read.
     pub(crate) async fn wait_ready(&mut self) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         for member in &mut self.members {
-            member.server.wait_ready(begun, &member.recipe.log()).await?;
+            member.server.wait_ready(started_at, &member.spec.log_path()).await?;
         }
         Ok(())
     }
 
-    /// Returns all members as the target of a load: a follower, the leader, the other follower.
-    /// Otherwise the election would decide whether a single client talks to the leader.
-    fn target(&self, leader: usize) -> Target {
-        let first = leader + MEMBERS - 1;
-        let servers = || (first..first + MEMBERS).map(|n| &self.members[n % MEMBERS].server);
-        Target {
-            endpoints: servers().map(|server| server.endpoint.clone()).collect(),
-            pids: servers().map(Server::pid).collect(),
-            leader: Some(self.members[leader].server.pid()),
+    /// Returns a workload target with the members in a fixed order: follower, leader, follower.
+    /// Otherwise the election result would determine whether a single client talks to the leader.
+    fn target(&self, leader_index: usize) -> LoadTarget {
+        let first_index = leader_index + MEMBER_COUNT - 1;
+        let ordered_servers = || {
+            (first_index..first_index + MEMBER_COUNT)
+                .map(|index| &self.members[index % MEMBER_COUNT].server)
+        };
+        LoadTarget {
+            endpoints: ordered_servers().map(|server| server.endpoint.clone()).collect(),
+            pids: ordered_servers().map(ServerProcess::pid).collect(),
+            leader_pid: Some(self.members[leader_index].server.pid()),
         }
     }
 
-    fn check(&mut self) -> anyhow::Result<()> {
-        self.members.iter_mut().try_for_each(|member| member.server.check())
+    fn ensure_running(&mut self) -> anyhow::Result<()> {
+        for member in &mut self.members {
+            member.server.ensure_running()?;
+        }
+        Ok(())
     }
 
-    /// Returns the index of the leader, once a member reports itself as leader.
-    pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
-        let begun = Instant::now();
-        while begun.elapsed() < START_TIMEOUT {
-            for (n, member) in self.members.iter().enumerate() {
+    /// Waits until a member reports that it is the leader, and returns its index.
+    pub(crate) async fn wait_for_leader(&self) -> anyhow::Result<usize> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < LEADER_TIMEOUT {
+            for (index, member) in self.members.iter().enumerate() {
                 if is_leader(&member.server).await {
-                    return Ok(n);
+                    return Ok(index);
                 }
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        Err(anyhow!("no leader within {} s", START_TIMEOUT.as_secs()))
+        Err(anyhow!("no leader within {} s", LEADER_TIMEOUT.as_secs()))
     }
 }
 
-async fn is_leader(server: &Server) -> bool {
+async fn is_leader(server: &ServerProcess) -> bool {
     let Ok(connection) = Connection::open(&server.endpoint).await else { return false };
     let request = pb::StatusRequest::default();
-    let answer = connection.unary("/etcdserverpb.Maintenance/Status", &request);
-    let answer: Result<pb::StatusResponse, _> =
-        match tokio::time::timeout(Duration::from_secs(1), answer).await {
-            Ok(answer) => answer,
-            Err(_) => return false,
-        };
-    answer.is_ok_and(|status| {
-        let me = status.header.map_or(0, |header| header.member_id);
-        me != 0 && status.leader == me
-    })
+    let call =
+        connection.unary::<_, pb::StatusResponse>("/etcdserverpb.Maintenance/Status", &request);
+    let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(1), call).await else {
+        return false;
+    };
+
+    let member_id = status.header.map_or(0, |header| header.member_id);
+    member_id != 0 && status.leader == member_id
 }
 
-impl Drop for Cluster<'_> {
+impl Drop for BenchCluster<'_> {
     fn drop(&mut self) {
         for member in std::mem::take(&mut self.members) {
-            let RunningMember { server, recipe } = member;
+            let RunningMember { server, spec } = member;
             server.kill();
-            // The next run removes a leftover directory.
-            let _ = remove(&recipe.data_dir);
+            // If this fails, the next run removes the leftover directory.
+            let _ = remove_data_dir(&spec.data_dir);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Benchmark of failover: the time until a cluster of three acknowledges writes after its leader
-//! fails.
+//! Benchmarks failover: how long a three-member cluster takes to acknowledge writes again after its
+//! leader fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,160 +13,200 @@ use tokio::sync::mpsc::Sender;
 
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::report::{format_ratio, print_line};
-use crate::measure::servers::{Server, version};
-use crate::measure::stats::{Side, turns};
-use crate::scenarios::cluster::{Cluster, MEMBERS};
-use crate::scenarios::compare::Pair;
+use crate::measure::servers::{ServerProcess, binary_version};
+use crate::measure::stats::{Side, turn_order};
+use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
+use crate::scenarios::compare::ComparisonConfig;
 
-/// Timeout of a put. A member never replies to a put that it has forwarded to a failed leader,
-/// neither in etcd nor in Mainstay.
+/// How long to wait for a put. Neither upstream nor Mainstay replies to a put that it has forwarded
+/// to a failed leader.
 const PUT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval at which a put is sent through each member, without waiting for earlier replies. The
 /// measurement is no more precise than this interval.
 const PUT_INTERVAL: Duration = Duration::from_millis(10);
-/// Timeout for a new leader.
+/// How long to wait for the first acknowledged put after the fault.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Rounds of one kind that a side runs before the other side's turn.
-const ROUNDS_PER_TURN: usize = 5;
+/// Number of failovers that one side performs before it is the other side's turn.
+const FAILOVERS_PER_TURN: usize = 5;
 
-/// Failure of the leader.
+/// The way in which the leader fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderFault {
     Killed,
     Paused,
-    Ended,
-    CutOff,
+    Terminated,
+    Partitioned,
 }
 
-/// Name of each failure in `--fault` and in the table.
-const LEADER_FAULTS: [(LeaderFault, &str, &str); 4] = [
-    (LeaderFault::Killed, "kill", "leader killed (SIGKILL)"),
-    (LeaderFault::Paused, "pause", "leader paused (SIGSTOP)"),
-    (LeaderFault::Ended, "end", "leader ended (SIGTERM)"),
-    (LeaderFault::CutOff, "partition", "leader cut off (its host's link down)"),
+struct FailoverCase {
+    fault: LeaderFault,
+    /// The value of `--fault` that selects this case.
+    name: &'static str,
+    /// The label of this case in the result table.
+    label: &'static str,
+}
+
+const FAILOVER_CASES: [FailoverCase; 4] = [
+    FailoverCase { fault: LeaderFault::Killed, name: "kill", label: "leader killed (SIGKILL)" },
+    FailoverCase { fault: LeaderFault::Paused, name: "pause", label: "leader paused (SIGSTOP)" },
+    FailoverCase { fault: LeaderFault::Terminated, name: "end", label: "leader ended (SIGTERM)" },
+    FailoverCase {
+        fault: LeaderFault::Partitioned,
+        name: "partition",
+        label: "leader cut off (its host's link down)",
+    },
 ];
 
-/// Runs `times` rounds of each failure, or of the selected one, on both sides in turns. Prints the
-/// table.
-pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> anyhow::Result<()> {
-    let wanted = |of: &str| fault.is_none_or(|fault| fault == of);
-    let faults: Vec<_> = LEADER_FAULTS.into_iter().filter(|(_, key, _)| wanted(key)).collect();
-    if faults.is_empty() {
+/// Injects each fault, or only the selected one, `repetitions` times per side and prints the table.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    repetitions: usize,
+    selected_fault: Option<&str>,
+) -> anyhow::Result<()> {
+    let cases: Vec<_> = FAILOVER_CASES
+        .into_iter()
+        .filter(|case| selected_fault.is_none_or(|name| name == case.name))
+        .collect();
+    if cases.is_empty() {
         bail!("--fault is one of kill, pause, end, partition");
     }
-    print_line(&format!("ours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
+    print_line(&format!(
+        "ours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
+    ));
     print_line(
-        "Time from the fault until a put through another member is acknowledged, default timings.\n",
+        "Time from the fault until a put through another member is acknowledged, default \
+         timings.\n",
     );
     print_line("| what | p50 ms ours / theirs | ratio | p99 ms | ratio | worst ms | rounds |");
     print_line("| --- | --- | --- | --- | --- | --- | --- |");
-    for (leader_fault, _, name) in faults {
-        let hosts = match leader_fault {
-            LeaderFault::CutOff => match Hosts::new(MEMBERS) {
+
+    for FailoverCase { fault, label, .. } in cases {
+        let hosts = match fault {
+            LeaderFault::Partitioned => match Hosts::new(MEMBER_COUNT) {
                 Ok(hosts) => Some(hosts),
-                Err(why) if fault.is_some() => bail!("{why}"),
-                Err(why) => {
-                    print_line(&format!("| {name} | not run: {why} | | | | | |"));
+                Err(error) if selected_fault.is_some() => bail!("{error}"),
+                Err(error) => {
+                    print_line(&format!("| {label} | not run: {error} | | | | | |"));
                     continue;
                 }
             },
-            LeaderFault::Killed | LeaderFault::Paused | LeaderFault::Ended => None,
+            LeaderFault::Killed | LeaderFault::Paused | LeaderFault::Terminated => None,
         };
-        let mut gaps: [Vec<f64>; 2] = Default::default();
-        for side in turns(times.div_ceil(ROUNDS_PER_TURN)) {
-            let gaps = &mut gaps[side as usize];
-            let rounds = ROUNDS_PER_TURN.min(times - gaps.len());
-            gaps.extend(rounds_of(pair, side, leader_fault, rounds, hosts.as_ref()).await?);
+
+        let mut outages_by_side: [Vec<f64>; 2] = Default::default();
+        for side in turn_order(repetitions.div_ceil(FAILOVERS_PER_TURN)) {
+            let outages_ms = &mut outages_by_side[side as usize];
+            let failover_count = FAILOVERS_PER_TURN.min(repetitions - outages_ms.len());
+            outages_ms.extend(
+                measure_failovers(config, side, fault, failover_count, hosts.as_ref()).await?,
+            );
         }
-        gaps.iter_mut().for_each(|gaps| gaps.sort_by(f64::total_cmp));
-        let at = |quantile: f64| {
-            let of = |gaps: &Vec<f64>| gaps[((gaps.len() - 1) as f64 * quantile).round() as usize];
-            [of(&gaps[0]), of(&gaps[1])]
+
+        for outages_ms in &mut outages_by_side {
+            outages_ms.sort_by(f64::total_cmp);
+        }
+        let outages_at_quantile = |quantile: f64| {
+            outages_by_side.each_ref().map(|outages_ms| {
+                let index = ((outages_ms.len() - 1) as f64 * quantile).round() as usize;
+                outages_ms[index]
+            })
         };
-        let p50 = at(0.5);
-        let p99 = at(0.99);
-        let worst = at(1.0);
+        let p50_ms = outages_at_quantile(0.5);
+        let p99_ms = outages_at_quantile(0.99);
+        let worst_ms = outages_at_quantile(1.0);
+
         print_line(&format!(
-            "| {name} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {times} |",
-            p50[0],
-            p50[1],
-            format_ratio(p50),
-            p99[0],
-            p99[1],
-            format_ratio(p99),
-            worst[0],
-            worst[1],
+            "| {label} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {repetitions} |",
+            p50_ms[0],
+            p50_ms[1],
+            format_ratio(p50_ms),
+            p99_ms[0],
+            p99_ms[1],
+            format_ratio(p99_ms),
+            worst_ms[0],
+            worst_ms[1],
         ));
     }
     Ok(())
 }
 
-/// Returns the durations of some failovers on one cluster, in milliseconds.
-async fn rounds_of(
-    pair: &Pair,
+/// Starts a cluster and fails its leader repeatedly. Returns each outage in milliseconds.
+async fn measure_failovers(
+    config: &ComparisonConfig,
     side: Side,
     fault: LeaderFault,
-    rounds: usize,
+    failover_count: usize,
     hosts: Option<&Hosts>,
 ) -> anyhow::Result<Vec<f64>> {
-    let mut cluster = Cluster::start(pair, side, None, hosts).await?;
-    let mut gaps = Vec::new();
-    for _ in 0..rounds {
-        let leader = cluster.leader().await?;
-        let others: Vec<Endpoint> = cluster
+    let mut cluster = BenchCluster::start(config, side, None, hosts).await?;
+    let mut outages_ms = Vec::new();
+    for _ in 0..failover_count {
+        let leader_index = cluster.wait_for_leader().await?;
+        let follower_endpoints: Vec<Endpoint> = cluster
             .members
             .iter()
             .enumerate()
-            .filter(|(n, _)| *n != leader)
+            .filter(|(index, _)| *index != leader_index)
             .map(|(_, member)| member.server.endpoint.clone())
             .collect();
-        let pid = Pid::from_raw(cluster.members[leader].server.pid() as i32);
-        let strike = || match (fault, hosts) {
-            (LeaderFault::Killed, _) => send(pid, Signal::SIGKILL),
-            (LeaderFault::Paused, _) => send(pid, Signal::SIGSTOP),
-            (LeaderFault::Ended, _) => send(pid, Signal::SIGTERM),
-            (LeaderFault::CutOff, Some(hosts)) => {
-                hosts.disconnect(leader).map_err(anyhow::Error::from)
+
+        let pid = Pid::from_raw(cluster.members[leader_index].server.pid() as i32);
+        let inject_fault = || match (fault, hosts) {
+            (LeaderFault::Killed, _) => send_signal(pid, Signal::SIGKILL),
+            (LeaderFault::Paused, _) => send_signal(pid, Signal::SIGSTOP),
+            (LeaderFault::Terminated, _) => send_signal(pid, Signal::SIGTERM),
+            (LeaderFault::Partitioned, Some(hosts)) => {
+                hosts.disconnect(leader_index).map_err(anyhow::Error::from)
             }
-            (LeaderFault::CutOff, None) => Err(anyhow!("there are no hosts")),
+            (LeaderFault::Partitioned, None) => Err(anyhow!("there are no hosts")),
         };
-        let gap = measure_outage(strike, others).await?;
-        gaps.push(gap.as_secs_f64() * 1e3);
+
+        let outage = measure_outage(inject_fault, follower_endpoints).await?;
+        outages_ms.push(outage.as_secs_f64() * 1e3);
+
         if let Some(hosts) = hosts {
-            hosts.reconnect(leader)?;
+            hosts.reconnect(leader_index)?;
         }
-        recover(&mut cluster, leader, fault, pid).await?;
+        restore_failed_member(&mut cluster, leader_index, fault, pid).await?;
     }
-    Ok(gaps)
+    Ok(outages_ms)
 }
 
-fn send(to: Pid, signal: Signal) -> anyhow::Result<()> {
-    kill(to, signal).with_context(|| signal.to_string())
+fn send_signal(pid: Pid, signal: Signal) -> anyhow::Result<()> {
+    kill(pid, signal).with_context(|| signal.to_string())
 }
 
 /// Returns the time from the failure to the first acknowledgement of a put that was sent after it.
 async fn measure_outage(
-    strike: impl FnOnce() -> anyhow::Result<()>,
-    others: Vec<Endpoint>,
+    inject_fault: impl FnOnce() -> anyhow::Result<()>,
+    follower_endpoints: Vec<Endpoint>,
 ) -> anyhow::Result<Duration> {
     let mut connections = Vec::new();
-    for endpoint in &others {
+    for endpoint in &follower_endpoints {
         let connection = Connection::open(endpoint).await?;
         // A put before the failure warms the connection up.
-        put(&connection).await;
+        try_put(&connection).await;
         connections.push(connection);
     }
-    strike()?;
-    let begun = Instant::now();
-    let (acknowledged, mut first) = tokio::sync::mpsc::channel(1);
-    let probes: Vec<_> = connections
+
+    inject_fault()?;
+    let started_at = Instant::now();
+    let (ack_sender, mut ack_receiver) = tokio::sync::mpsc::channel(1);
+    let put_tasks: Vec<_> = connections
         .into_iter()
-        .map(|connection| tokio::spawn(probe(Arc::new(connection), acknowledged.clone())))
+        .map(|connection| tokio::spawn(send_puts(Arc::new(connection), ack_sender.clone())))
         .collect();
-    let came = tokio::time::timeout(FAILOVER_TIMEOUT, first.recv()).await;
-    probes.iter().for_each(tokio::task::JoinHandle::abort);
-    match came {
-        Ok(Some(at)) => Ok(at - begun),
+
+    let first_ack = tokio::time::timeout(FAILOVER_TIMEOUT, ack_receiver.recv()).await;
+    for task in &put_tasks {
+        task.abort();
+    }
+
+    match first_ack {
+        Ok(Some(acknowledged_at)) => Ok(acknowledged_at - started_at),
         Ok(None) | Err(_) => {
             Err(anyhow!("no put was acknowledged for {} s", FAILOVER_TIMEOUT.as_secs()))
         }
@@ -174,43 +214,44 @@ async fn measure_outage(
 }
 
 /// Sends puts, and reports the time of the first acknowledgement.
-async fn probe(connection: Arc<Connection>, acknowledged: Sender<Instant>) {
-    let mut every = tokio::time::interval(PUT_INTERVAL);
+async fn send_puts(connection: Arc<Connection>, ack_sender: Sender<Instant>) {
+    let mut ticker = tokio::time::interval(PUT_INTERVAL);
     loop {
-        every.tick().await;
+        ticker.tick().await;
         let connection = Arc::clone(&connection);
-        let acknowledged = acknowledged.clone();
+        let ack_sender = ack_sender.clone();
         tokio::spawn(async move {
-            if put(&connection).await {
+            if try_put(&connection).await {
                 // The channel is full if another put was acknowledged first.
-                let _ = acknowledged.try_send(Instant::now());
+                let _ = ack_sender.try_send(Instant::now());
             }
         });
     }
 }
 
-async fn put(connection: &Connection) -> bool {
+/// Sends a put and returns whether it was acknowledged within [`PUT_TIMEOUT`].
+async fn try_put(connection: &Connection) -> bool {
     let request =
         pb::PutRequest { key: "failover".into(), value: "v".into(), ..Default::default() };
-    let answer = connection.unary("/etcdserverpb.KV/Put", &request);
-    let answer = tokio::time::timeout(PUT_TIMEOUT, answer).await;
-    matches!(answer, Ok(Ok(pb::PutResponse { .. })))
+    let call = connection.unary("/etcdserverpb.KV/Put", &request);
+    let result = tokio::time::timeout(PUT_TIMEOUT, call).await;
+    matches!(result, Ok(Ok(pb::PutResponse { .. })))
 }
 
-/// Restores the old leader, and waits until all members reply.
-async fn recover(
-    cluster: &mut Cluster<'_>,
-    leader: usize,
+/// Resumes or restarts the former leader, and waits until all members are ready.
+async fn restore_failed_member(
+    cluster: &mut BenchCluster<'_>,
+    leader_index: usize,
     fault: LeaderFault,
     pid: Pid,
 ) -> anyhow::Result<()> {
     match fault {
-        LeaderFault::Paused => send(pid, Signal::SIGCONT)?,
-        LeaderFault::CutOff => {}
-        LeaderFault::Killed | LeaderFault::Ended => {
-            let member = &mut cluster.members[leader];
-            member.server.wait_end();
-            member.server = Server::spawn(&member.recipe)?;
+        LeaderFault::Paused => send_signal(pid, Signal::SIGCONT)?,
+        LeaderFault::Partitioned => {}
+        LeaderFault::Killed | LeaderFault::Terminated => {
+            let member = &mut cluster.members[leader_index];
+            member.server.wait_for_exit();
+            member.server = ServerProcess::spawn(&member.spec)?;
         }
     }
     cluster.wait_ready().await

@@ -1,7 +1,8 @@
-//! Benchmark of faults: both clusters meet the same fault at the same time, under the same clients.
+//! Benchmarks fault tolerance by injecting the same fault into both clusters concurrently, under
+//! identical client load.
 //!
-//! The command fails if Mainstay does worse than the other program, beyond the chance of one
-//! election.
+//! The command fails if Mainstay does worse than the reference by more than the randomness of one
+//! election can explain.
 
 mod clients;
 mod disk;
@@ -15,216 +16,262 @@ use nix::unistd::Pid;
 use tokio::time::sleep;
 
 use crate::measure::report::print_line;
-use crate::measure::servers::version;
+use crate::measure::servers::binary_version;
 use crate::measure::stats::Side;
-use crate::scenarios::cluster::{Cluster, MEMBERS};
-use crate::scenarios::compare::Pair;
-use clients::{Clients, Harm, PUT_INTERVAL};
+use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
+use crate::scenarios::compare::ComparisonConfig;
+use clients::{FaultClients, FaultImpact, PUT_INTERVAL};
 use disk::LoopDisk;
 
-/// Duration of a fault. Shorter than the members' timeout of a request, so a request may outlast it.
+/// How long a fault lasts. It is shorter than the members' request timeout, so a request can
+/// outlast it.
 const FAULT_TIME: Duration = Duration::from_secs(6);
-/// Time after the end of a fault in which its harm still counts. Longer than the TTL of the leases.
+/// How long the impact is still measured after a fault is healed. Exceeds the lease TTL.
 const RECOVERY_TIME: Duration = Duration::from_secs(8);
-/// Time between the two faults of a pair.
-const PAIR_GAP: Duration = Duration::from_secs(2);
-/// A slow disk takes no write for so long, and then all that wait.
+/// Delay between the two faults of a combined case.
+const SECOND_FAULT_DELAY: Duration = Duration::from_secs(2);
+/// A slow disk blocks all writes for this long, and is then thawed briefly.
 const SLOW_DISK_PERIOD: Duration = Duration::from_secs(2);
-const SLOW_DISK_OPEN: Duration = Duration::from_millis(30);
-/// Spread of the duration of an election, and of the moment at which a fault hits.
-const ELECTION_SPREAD: Duration = Duration::from_millis(1_500);
+/// How long a slow disk accepts writes before it is frozen again.
+const SLOW_DISK_THAW_TIME: Duration = Duration::from_millis(30);
+/// Tolerance for random variation in the duration of an election and the timing of a fault.
+const ELECTION_JITTER: Duration = Duration::from_millis(1_500);
 
-/// The members, by their role before the fault.
+// Faults identify members by their role before the fault, as an offset from the leader's index.
 const LEADER: usize = 0;
 const FOLLOWER: usize = 1;
 const OTHER_FOLLOWER: usize = 2;
-const ALL: &[usize] = &[LEADER, FOLLOWER, OTHER_FOLLOWER];
+const ALL_ROLES: &[usize] = &[LEADER, FOLLOWER, OTHER_FOLLOWER];
 
 #[derive(Clone, Copy)]
-enum Fault {
+enum ClusterFault {
     SlowDisks(&'static [usize]),
     HungDisks(&'static [usize]),
     FullDisks(&'static [usize]),
     Paused(usize),
     /// Packets from the first member to the second are lost.
-    OneWay(usize, usize),
-    /// No packet passes between a member and some others.
-    Cut(usize, &'static [usize]),
+    OneWayLoss(usize, usize),
+    /// All packets between a member and the listed members are lost, in both directions.
+    Partition(usize, &'static [usize]),
 }
 
-use Fault::{Cut, FullDisks, HungDisks, OneWay, Paused, SlowDisks};
+use ClusterFault::{FullDisks, HungDisks, OneWayLoss, Partition, Paused, SlowDisks};
 
-const FAULTS: &[(&str, &[Fault])] = &[
+const FAULT_CASES: &[(&str, &[ClusterFault])] = &[
     ("slow-leader", &[SlowDisks(&[LEADER])]),
     ("slow-follower", &[SlowDisks(&[FOLLOWER])]),
-    ("slow-all", &[SlowDisks(ALL)]),
+    ("slow-all", &[SlowDisks(ALL_ROLES)]),
     ("hung-leader", &[HungDisks(&[LEADER])]),
     ("hung-follower", &[HungDisks(&[FOLLOWER])]),
-    ("hung-all", &[HungDisks(ALL)]),
+    ("hung-all", &[HungDisks(ALL_ROLES)]),
     ("full-leader", &[FullDisks(&[LEADER])]),
     ("full-follower", &[FullDisks(&[FOLLOWER])]),
-    ("full-all", &[FullDisks(ALL)]),
+    ("full-all", &[FullDisks(ALL_ROLES)]),
     ("paused-leader", &[Paused(LEADER)]),
     ("paused-follower", &[Paused(FOLLOWER)]),
-    ("isolated-leader", &[Cut(LEADER, &[FOLLOWER, OTHER_FOLLOWER])]),
-    ("cut-leader-follower", &[Cut(LEADER, &[FOLLOWER])]),
-    ("one-way-to-leader", &[OneWay(FOLLOWER, LEADER), OneWay(OTHER_FOLLOWER, LEADER)]),
-    ("one-way-from-leader", &[OneWay(LEADER, FOLLOWER)]),
-    ("cut+hung-leader", &[Cut(LEADER, &[FOLLOWER]), HungDisks(&[LEADER])]),
-    ("cut+full-follower", &[Cut(FOLLOWER, &[OTHER_FOLLOWER]), FullDisks(&[FOLLOWER])]),
+    ("isolated-leader", &[Partition(LEADER, &[FOLLOWER, OTHER_FOLLOWER])]),
+    ("cut-leader-follower", &[Partition(LEADER, &[FOLLOWER])]),
+    ("one-way-to-leader", &[OneWayLoss(FOLLOWER, LEADER), OneWayLoss(OTHER_FOLLOWER, LEADER)]),
+    ("one-way-from-leader", &[OneWayLoss(LEADER, FOLLOWER)]),
+    ("cut+hung-leader", &[Partition(LEADER, &[FOLLOWER]), HungDisks(&[LEADER])]),
+    ("cut+full-follower", &[Partition(FOLLOWER, &[OTHER_FOLLOWER]), FullDisks(&[FOLLOWER])]),
     ("slow-follower+paused-leader", &[SlowDisks(&[FOLLOWER]), Paused(LEADER)]),
 ];
 
-/// Runs all faults, or those in `only`, and prints the table.
-pub(crate) async fn faults(pair: &Pair, only: Option<&str>) -> anyhow::Result<()> {
-    let names = || FAULTS.iter().map(|(name, _)| *name);
-    let wanted: Vec<&str> =
-        only.map_or_else(|| names().collect(), |only| only.split(',').collect());
-    if let Some(unknown) = wanted.iter().find(|wanted| !names().any(|name| name == **wanted)) {
-        bail!("no fault {unknown}; --only takes {}", names().collect::<Vec<_>>().join(", "));
+/// Runs all fault cases, or the comma-separated `selection`, and prints the table.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    selection: Option<&str>,
+) -> anyhow::Result<()> {
+    let all_names: Vec<&str> = FAULT_CASES.iter().map(|(name, _)| *name).collect();
+    let selected_names: Vec<&str> = match selection {
+        Some(selection) => selection.split(',').collect(),
+        None => all_names.clone(),
+    };
+    if let Some(unknown_name) = selected_names.iter().find(|name| !all_names.contains(name)) {
+        bail!("no fault {unknown_name}; --only takes {}", all_names.join(", "));
     }
-    print_line(&format!("ours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
+    print_line(&format!(
+        "ours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
+    ));
     print_line(&format!("Each fault lasts {FAULT_TIME:?}. Each pair is ours / theirs.\n"));
     print_line(
-        "| fault | without writes, s | failed requests | elections | expired leases | ended watches | |",
+        "| fault | without writes, s | failed requests | elections | expired leases | ended \
+         watches | |",
     );
     print_line("| --- | --- | --- | --- | --- | --- | --- |");
-    let mut worse = Vec::new();
-    for (name, faults) in FAULTS.iter().filter(|(name, _)| wanted.contains(name)) {
-        let (ours, theirs) =
-            tokio::join!(run(pair, Side::Ours, faults), run(pair, Side::Theirs, faults));
-        let ours = ours.context(*name)?;
-        let theirs = theirs.context(*name)?;
-        let is_worse = is_worse(&ours, &theirs);
-        worse.extend(is_worse.then_some(*name));
-        let both = |of: fn(&Harm) -> u64| format!("{} / {}", of(&ours), of(&theirs));
+
+    let mut regressions = Vec::new();
+    for (name, faults) in FAULT_CASES.iter().filter(|(name, _)| selected_names.contains(name)) {
+        let (mainstay_result, reference_result) = tokio::join!(
+            measure_impact(config, Side::Mainstay, faults),
+            measure_impact(config, Side::Reference, faults)
+        );
+        let mainstay = mainstay_result.context(*name)?;
+        let reference = reference_result.context(*name)?;
+        let is_worse = is_worse(&mainstay, &reference);
+        if is_worse {
+            regressions.push(*name);
+        }
+
+        let format_both_sides = |metric: fn(&FaultImpact) -> u64| {
+            format!("{} / {}", metric(&mainstay), metric(&reference))
+        };
         print_line(&format!(
             "| {name} | {:.1} / {:.1} | {} | {} | {} | {} | {} |",
-            ours.without_writes.as_secs_f64(),
-            theirs.without_writes.as_secs_f64(),
-            both(|harm| harm.failed),
-            both(|harm| harm.elections),
-            both(|harm| harm.expired),
-            both(|harm| harm.ended_watches),
+            mainstay.longest_write_outage.as_secs_f64(),
+            reference.longest_write_outage.as_secs_f64(),
+            format_both_sides(|impact| impact.failed_puts),
+            format_both_sides(|impact| impact.elections),
+            format_both_sides(|impact| impact.expired_leases),
+            format_both_sides(|impact| impact.closed_watches),
             if is_worse { "**worse**" } else { "" },
         ));
     }
-    if !worse.is_empty() {
-        bail!("worse than the other program: {}", worse.join(", "));
+
+    if !regressions.is_empty() {
+        bail!("worse than the other program: {}", regressions.join(", "));
     }
     Ok(())
 }
 
-fn is_worse(ours: &Harm, theirs: &Harm) -> bool {
-    let puts = MEMBERS as u64 * ELECTION_SPREAD.div_duration_f64(PUT_INTERVAL) as u64;
-    // Where an election is due, a split vote or an early one may need another.
-    let (time, failed) = match theirs.elections {
-        0 => (ELECTION_SPREAD / 3, puts / 3),
-        _ => (ELECTION_SPREAD, puts),
+/// Returns whether a fault affected Mainstay more than the reference, beyond random variation.
+fn is_worse(mainstay: &FaultImpact, reference: &FaultImpact) -> bool {
+    let puts_during_jitter =
+        MEMBER_COUNT as u64 * ELECTION_JITTER.div_duration_f64(PUT_INTERVAL) as u64;
+    // If the fault forces an election, a split or premature vote can make a second one necessary.
+    let (outage_tolerance, failure_tolerance) = match reference.elections {
+        0 => (ELECTION_JITTER / 3, puts_during_jitter / 3),
+        _ => (ELECTION_JITTER, puts_during_jitter),
     };
-    ours.without_writes > theirs.without_writes + time
-        || ours.failed > theirs.failed + failed
-        || ours.elections > 2 * theirs.elections
-        || ours.expired > theirs.expired
-        || ours.ended_watches > theirs.ended_watches
+
+    mainstay.longest_write_outage > reference.longest_write_outage + outage_tolerance
+        || mainstay.failed_puts > reference.failed_puts + failure_tolerance
+        || mainstay.elections > 2 * reference.elections
+        || mainstay.expired_leases > reference.expired_leases
+        || mainstay.closed_watches > reference.closed_watches
 }
 
-/// Starts a new cluster, and returns the harm that `faults` do to its clients.
-async fn run(pair: &Pair, side: Side, faults: &[Fault]) -> anyhow::Result<Harm> {
-    let hosts = Hosts::new(MEMBERS)?;
-    let disk = |n| LoopDisk::mount(&pair.directory.join(format!("{}-disk-{n}", side.name())));
-    let disks = (0..MEMBERS).map(disk).collect::<anyhow::Result<Vec<_>>>()?;
-    let paths: Vec<_> = disks.iter().map(LoopDisk::path).collect();
-    let cluster = Cluster::start_on_disks(pair, side, &hosts, &paths).await?;
-    let leader = cluster.leader().await?;
-    let machines = Machines { hosts: &hosts, disks: &disks, cluster: &cluster, leader };
+/// Starts a new cluster, injects `faults`, and returns their impact on clients.
+async fn measure_impact(
+    config: &ComparisonConfig,
+    side: Side,
+    faults: &[ClusterFault],
+) -> anyhow::Result<FaultImpact> {
+    let hosts = Hosts::new(MEMBER_COUNT)?;
+    let mount_disk =
+        |index| LoopDisk::mount(&config.directory.join(format!("{}-disk-{index}", side.name())));
+    let disks = (0..MEMBER_COUNT).map(mount_disk).collect::<anyhow::Result<Vec<_>>>()?;
+    let disk_paths: Vec<_> = disks.iter().map(LoopDisk::path).collect();
+
+    let cluster = BenchCluster::start_on_disks(config, side, &hosts, &disk_paths).await?;
+    let leader_index = cluster.wait_for_leader().await?;
+    let injector = FaultInjector { hosts: &hosts, disks: &disks, cluster: &cluster, leader_index };
+
     let endpoints = cluster.members.iter().map(|member| member.server.endpoint.clone());
-    let clients = Clients::start(endpoints.collect()).await?;
+    let clients = FaultClients::start(endpoints.collect()).await?;
     sleep(Duration::from_secs(1)).await;
-    let applied = machines.apply(faults).await;
-    // Also after an error, because a process that waits for a frozen disk cannot be killed.
-    let healed = machines.heal();
-    applied.and(healed)?;
+
+    let inject_result = injector.inject_and_sustain(faults).await;
+    // Heal even after an error, because a process blocked on a frozen disk cannot be killed.
+    let heal_result = injector.heal();
+    inject_result.and(heal_result)?;
+
     sleep(RECOVERY_TIME).await;
     clients.stop().await
 }
 
-/// The parts of a cluster that can fail.
-struct Machines<'a> {
+/// Injects faults into the network, disks and processes of a cluster.
+struct FaultInjector<'a> {
     hosts: &'a Hosts,
     disks: &'a [LoopDisk],
-    cluster: &'a Cluster<'a>,
-    leader: usize,
+    cluster: &'a BenchCluster<'a>,
+    leader_index: usize,
 }
 
-impl Machines<'_> {
-    /// Begins the faults, and keeps them up for [`FAULT_TIME`] after the last one has begun.
-    async fn apply(&self, faults: &[Fault]) -> anyhow::Result<()> {
-        for (n, fault) in faults.iter().enumerate() {
-            self.begin(*fault)?;
-            let is_pair = faults.get(n + 1).is_some_and(|next| !matches!(next, OneWay(..)));
-            if is_pair {
-                sleep(PAIR_GAP).await;
+impl FaultInjector<'_> {
+    /// Injects the faults in order, then sustains them for [`FAULT_TIME`].
+    async fn inject_and_sustain(&self, faults: &[ClusterFault]) -> anyhow::Result<()> {
+        for (index, fault) in faults.iter().enumerate() {
+            self.inject_fault(*fault)?;
+            // Consecutive one-way losses form a single fault, so they start together.
+            let needs_delay =
+                faults.get(index + 1).is_some_and(|next| !matches!(next, OneWayLoss(..)));
+            if needs_delay {
+                sleep(SECOND_FAULT_DELAY).await;
             }
         }
+
         let end = Instant::now() + FAULT_TIME;
         while Instant::now() + SLOW_DISK_PERIOD / 2 < end {
             sleep(SLOW_DISK_PERIOD).await;
             for fault in faults {
                 if let SlowDisks(roles) = fault {
-                    self.each_disk(roles, LoopDisk::thaw)?;
-                    sleep(SLOW_DISK_OPEN).await;
+                    self.apply_to_disks(roles, LoopDisk::thaw)?;
+                    sleep(SLOW_DISK_THAW_TIME).await;
                 }
-                // A member may have given up its reserve since.
+                // Freeze slow disks again. Refill full ones, in case a member released its reserve.
                 if let SlowDisks(_) | FullDisks(_) = fault {
-                    self.begin(*fault)?;
+                    self.inject_fault(*fault)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn begin(&self, fault: Fault) -> anyhow::Result<()> {
-        let cut = |from, to| self.hosts.cut(self.member(from), self.member(to));
+    fn inject_fault(&self, fault: ClusterFault) -> anyhow::Result<()> {
+        let cut_link = |from, to| self.hosts.cut(self.member_index(from), self.member_index(to));
         match fault {
-            SlowDisks(roles) | HungDisks(roles) => self.each_disk(roles, LoopDisk::freeze)?,
-            FullDisks(roles) => self.each_disk(roles, LoopDisk::fill)?,
-            Paused(role) => kill(self.pid(self.member(role)), Signal::SIGSTOP)?,
-            OneWay(from, to) => cut(from, to)?,
-            Cut(one, others) => {
-                others.iter().try_for_each(|other| cut(one, *other).and(cut(*other, one)))?;
+            SlowDisks(roles) | HungDisks(roles) => self.apply_to_disks(roles, LoopDisk::freeze)?,
+            FullDisks(roles) => self.apply_to_disks(roles, LoopDisk::fill)?,
+            Paused(role) => kill(self.pid(self.member_index(role)), Signal::SIGSTOP)?,
+            OneWayLoss(from, to) => cut_link(from, to)?,
+            Partition(role, peer_roles) => {
+                for peer_role in peer_roles {
+                    let outbound_result = cut_link(role, *peer_role);
+                    let inbound_result = cut_link(*peer_role, role);
+                    outbound_result.and(inbound_result)?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Ends all faults. A member that has exited stays down.
+    /// Removes all faults. A member that has exited is not restarted.
     fn heal(&self) -> anyhow::Result<()> {
-        self.each_disk(ALL, LoopDisk::thaw)?;
-        self.each_disk(ALL, LoopDisk::make_room)?;
-        (0..MEMBERS).try_for_each(|n| kill(self.pid(n), Signal::SIGCONT))?;
+        self.apply_to_disks(ALL_ROLES, LoopDisk::thaw)?;
+        self.apply_to_disks(ALL_ROLES, LoopDisk::release_space)?;
+        for index in 0..MEMBER_COUNT {
+            kill(self.pid(index), Signal::SIGCONT)?;
+        }
         Ok(self.hosts.heal()?)
     }
 
-    /// Does the same to several disks at the same moment.
-    fn each_disk(
+    /// Applies `action` concurrently to the disks of the members with these roles.
+    fn apply_to_disks(
         &self,
         roles: &[usize],
-        act: fn(&LoopDisk) -> anyhow::Result<()>,
+        action: fn(&LoopDisk) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         std::thread::scope(|scope| {
-            let disks = roles.iter().map(|role| &self.disks[self.member(*role)]);
-            let threads: Vec<_> = disks.map(|disk| scope.spawn(move || act(disk))).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+            let disks = roles.iter().map(|role| &self.disks[self.member_index(*role)]);
+            let threads: Vec<_> = disks.map(|disk| scope.spawn(move || action(disk))).collect();
+            for thread in threads {
+                thread.join().expect("a disk action panicked")?;
+            }
+            Ok(())
         })
     }
 
-    fn member(&self, role: usize) -> usize {
-        (self.leader + role) % MEMBERS
+    fn member_index(&self, role: usize) -> usize {
+        (self.leader_index + role) % MEMBER_COUNT
     }
 
-    fn pid(&self, member: usize) -> Pid {
-        Pid::from_raw(self.cluster.members[member].server.pid() as i32)
+    fn pid(&self, member_index: usize) -> Pid {
+        Pid::from_raw(self.cluster.members[member_index].server.pid() as i32)
     }
 }
 
@@ -233,12 +280,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_election_that_the_other_program_does_not_need_is_worse() {
-        let calm = Harm::default();
-        let one = Harm { elections: 1, ..Harm::default() };
-        assert!(is_worse(&one, &calm) && !is_worse(&calm, &one) && !is_worse(&one, &one));
-        let slower = Harm { without_writes: Duration::from_secs(1), ..one };
-        assert!(!is_worse(&slower, &one) && is_worse(&Harm { elections: 0, ..slower }, &calm));
-        assert!(is_worse(&Harm { expired: 1, ..calm }, &calm));
+    fn is_worse_detects_extra_election_longer_outage_and_expired_lease() {
+        let no_impact = FaultImpact::default();
+        let one_election = FaultImpact { elections: 1, ..FaultImpact::default() };
+        assert!(is_worse(&one_election, &no_impact));
+        assert!(!is_worse(&no_impact, &one_election));
+        assert!(!is_worse(&one_election, &one_election));
+
+        let slow_election =
+            FaultImpact { longest_write_outage: Duration::from_secs(1), ..one_election };
+        assert!(!is_worse(&slow_election, &one_election));
+        assert!(is_worse(&FaultImpact { elections: 0, ..slow_election }, &no_impact));
+
+        assert!(is_worse(&FaultImpact { expired_leases: 1, ..no_impact }, &no_impact));
     }
 }

@@ -1,13 +1,12 @@
-//! Benchmark under attack: the latency of a healthy client beside hostile ones, and the memory of
-//! the server.
+//! Benchmarks a server under attack, measuring its memory and the latency of a healthy client.
 //!
-//! Each attack runs against a new server with 100 MB of data. The healthy client sends 1,000 puts
-//! and gets a second in an open loop, first without and then during the attack. Latency counts from
-//! the intended start.
+//! Each attack runs against a new server with 100 MB of data. The healthy client sends 1,000
+//! requests per second in an open loop, alternating puts and gets, first before and then during the
+//! attack. Latency is measured from the scheduled start.
 //!
-//! Real clients run on other machines. So the attackers' thread gets only idle CPU time, and the
-//! healthy client's thread has priority over all others. One of the attacks does nothing, which
-//! shows the random variation of the figures.
+//! In production, clients run on other machines. To approximate that, the attacker thread gets only
+//! idle CPU time, and the healthy client's thread has priority over all others. One attack does
+//! nothing and serves as a control that shows the noise in the results.
 
 mod attacks;
 mod frames;
@@ -27,251 +26,328 @@ use tokio::time::Instant;
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::servers::{Certificates, Recipe, Server, remove};
-use crate::measure::stats::{Side, turns};
-use crate::scenarios::compare::Pair;
-use attacks::{ALL, Attack, Outcome, Plan};
+use crate::measure::servers::{Certificates, ServerProcess, ServerSpec, remove_data_dir};
+use crate::measure::stats::turn_order;
+use crate::scenarios::compare::ComparisonConfig;
+use attacks::{ATTACKS, Attack, AttackCounters, AttackPlan};
 
 /// Key that the healthy client writes.
-const KEY: &str = "healthy";
+const HEALTHY_CLIENT_KEY: &str = "healthy";
 /// Interval between two requests of the healthy client.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
-/// Duration of each measurement: 20,000 requests, 200 of which decide the p99. The start of an
-/// attack, with its many new connections, is included.
-pub(crate) const ROUND_TIME: Duration = Duration::from_secs(20);
-/// Timeout of a request.
+/// Default duration of each measurement. It yields 20,000 requests, of which the slowest 200
+/// determine the p99, and includes the burst of new connections at the start of an attack.
+pub(crate) const DEFAULT_DURATION: Duration = Duration::from_secs(20);
+/// A request that takes longer than this counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of values of 1 MB that the server holds.
+/// Number of 1 MB values that the server stores.
 const STORED_VALUES: usize = 100;
-/// Maximum ratio of the healthy client's p99 during and before an attack.
+/// Maximum factor by which an attack may increase the healthy client's p99 latency.
 const P99_RATIO_MAX: f64 = 2.0;
-/// Maximum growth of the server's memory in MB, for attacks without a password.
-const RSS_MB_MAX: f64 = 64.0 * 1024.0 * 1024.0 / MB;
+/// Maximum growth of the server's memory in MB, for attacks that need no credentials.
+const RSS_GROWTH_MB_MAX: f64 = 64.0 * 1024.0 * 1024.0 / MB;
 
-/// Results of one attack, on one server or on several in sequence.
+/// The results of one attack, from a single turn or merged from several.
 struct AttackResult {
-    quiet: Histogram<u64>,
-    during: Histogram<u64>,
-    failed: u64,
-    /// Peak of the server's memory above the value before the attack, in bytes.
-    growth: u64,
-    connected: u64,
-    closed: u64,
+    baseline_latencies: Histogram<u64>,
+    attack_latencies: Histogram<u64>,
+    failed_requests: u64,
+    /// The server's peak RSS during the attack, minus its RSS before.
+    rss_growth_bytes: u64,
+    opened_connections: u64,
+    closed_connections: u64,
 }
 
-/// Runs every attack, or the selected ones, on both servers.
-pub(crate) async fn hostile(pair: &Pair, named: Option<&str>) -> anyhow::Result<()> {
-    let wanted = |name: &str| named.is_none_or(|named| named.split(',').any(|one| one == name));
+/// The formatted table cells for one side.
+#[derive(Default)]
+struct AttackCells {
+    latency: String,
+    rss_growth: String,
+}
+
+/// Runs all attacks, or the comma-separated `selection`, against both sides and prints the table.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    selection: Option<&str>,
+) -> anyhow::Result<()> {
+    let is_selected = |name: &str| {
+        selection
+            .is_none_or(|selection| selection.split(',').any(|selected_name| selected_name == name))
+    };
+
     // Servers and attackers do not inherit this priority.
-    schedule(&["--fifo", "--reset-on-fork"], 1).map_err(|e| anyhow!("{e}: this needs root"))?;
-    let certificates = Certificates::make(&pair.directory.join("certificates"))?;
+    set_scheduling_policy(&["--fifo", "--reset-on-fork"], 1)
+        .map_err(|error| anyhow!("{error}: this needs root"))?;
+    let certificates = Certificates::generate(&config.directory.join("certificates"))?;
+
     let mut table = vec![
-        "| attack | p99 before, during (ratio), failed: ours | theirs | RSS growth, MB: ours | theirs |"
+        "| attack | p99 before, during (ratio), failed: ours | theirs | RSS growth, MB: ours | \
+         theirs |"
             .to_owned(),
         "| --- | --- | --- | --- | --- |".to_owned(),
     ];
-    for (attack, name, what) in ALL.into_iter().filter(|(_, name, _)| wanted(name)) {
-        let mut all: [Option<AttackResult>; 2] = [None, None];
-        for side in turns(pair.rounds) {
-            let tls = attack.tls().then_some(&certificates);
-            let recipe = pair.recipe(side, tls);
-            let shown = run_attack(pair, &recipe, attack).await;
-            let shown = shown.with_context(|| format!("{name}, {}", side.name()))?;
-            let [latency, growth] = shown.cells(attack);
+    for (attack, name, description) in ATTACKS.into_iter().filter(|(_, name, _)| is_selected(name))
+    {
+        let mut results_by_side: [Option<AttackResult>; 2] = [None, None];
+        for side in turn_order(config.rounds) {
+            let spec = config.server_spec(side, attack.uses_tls().then_some(&certificates));
+            let result = run_attack(config, &spec, attack)
+                .await
+                .with_context(|| format!("{name}, {}", side.name()))?;
+
+            let AttackCells { latency, rss_growth } = result.format_cells(attack);
             print_line(&format!(
-                "{:6} {name:20} p99 {latency}, RSS + {growth} MB; {} connections, {} closed by it",
+                "{:6} {name:20} p99 {latency}, RSS + {rss_growth} MB; {} connections, {} closed by \
+                 it",
                 side.name(),
-                shown.connected,
-                shown.closed,
+                result.opened_connections,
+                result.closed_connections,
             ));
-            let all = &mut all[usize::from(side == Side::Theirs)];
-            *all = Some(match all.take() {
-                Some(before) => before.merge(shown),
-                None => shown,
+
+            let merged_result = &mut results_by_side[side as usize];
+            *merged_result = Some(match merged_result.take() {
+                Some(previous_result) => previous_result.merge(result),
+                None => result,
             });
         }
-        let [ours, theirs] =
-            all.map(|shown| shown.map_or_else(Default::default, |s| s.cells(attack)));
-        let cells = [&ours[0], &theirs[0], &ours[1], &theirs[1]].map(String::as_str).join(" | ");
-        table.push(format!("| {what} | {cells} |"));
+
+        let [mainstay, reference] = results_by_side
+            .map(|result| result.map(|result| result.format_cells(attack)).unwrap_or_default());
+        let cells =
+            [mainstay.latency, reference.latency, mainstay.rss_growth, reference.rss_growth]
+                .join(" | ");
+        table.push(format!("| {description} | {cells} |"));
     }
+
     print_line("");
-    table.iter().for_each(|line| print_line(line));
+    for line in &table {
+        print_line(line);
+    }
     Ok(())
 }
 
 impl AttackResult {
-    /// Joins two results: all requests, and the larger growth.
+    /// Combines the requests and connections of two results, keeping the larger memory growth.
     fn merge(self, other: AttackResult) -> AttackResult {
         AttackResult {
-            quiet: self.quiet + other.quiet,
-            during: self.during + other.during,
-            failed: self.failed + other.failed,
-            growth: self.growth.max(other.growth),
-            connected: self.connected + other.connected,
-            closed: self.closed + other.closed,
+            baseline_latencies: self.baseline_latencies + other.baseline_latencies,
+            attack_latencies: self.attack_latencies + other.attack_latencies,
+            failed_requests: self.failed_requests + other.failed_requests,
+            rss_growth_bytes: self.rss_growth_bytes.max(other.rss_growth_bytes),
+            opened_connections: self.opened_connections + other.opened_connections,
+            closed_connections: self.closed_connections + other.closed_connections,
         }
     }
 
-    fn cells(&self, attack: Attack) -> [String; 2] {
-        let p99 = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
-        let quiet = p99(&self.quiet);
-        let during = p99(&self.during);
-        let ratio = during / quiet;
-        let verdict = |met: bool| if met { "" } else { " MISSED" };
-        let growth = self.growth as f64 / MB;
-        let bounded = !attack.anonymous() || growth <= RSS_MB_MAX;
-        let failed = match self.failed {
+    fn format_cells(&self, attack: Attack) -> AttackCells {
+        let p99_ms = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
+        let baseline_ms = p99_ms(&self.baseline_latencies);
+        let attack_ms = p99_ms(&self.attack_latencies);
+        let ratio = attack_ms / baseline_ms;
+
+        let verdict_suffix = |meets_target: bool| if meets_target { "" } else { " MISSED" };
+        let growth_mb = self.rss_growth_bytes as f64 / MB;
+        let meets_memory_target = !attack.is_anonymous() || growth_mb <= RSS_GROWTH_MB_MAX;
+        let failure_suffix = match self.failed_requests {
             0 => String::new(),
-            failed => format!(", {failed} failed"),
+            failed_requests => format!(", {failed_requests} failed"),
         };
-        let well = ratio <= P99_RATIO_MAX && self.failed == 0;
-        [
-            format!("{quiet:.2}, {during:.2} ms ({ratio:.1}{}){failed}", verdict(well)),
-            format!("{growth:.0}{}", verdict(bounded)),
-        ]
+        let meets_latency_target = ratio <= P99_RATIO_MAX && self.failed_requests == 0;
+
+        AttackCells {
+            latency: format!(
+                "{baseline_ms:.2}, {attack_ms:.2} ms ({ratio:.1}{}){failure_suffix}",
+                verdict_suffix(meets_latency_target)
+            ),
+            rss_growth: format!("{growth_mb:.0}{}", verdict_suffix(meets_memory_target)),
+        }
     }
 }
 
 async fn run_attack(
-    pair: &Pair,
-    recipe: &Recipe<'_>,
+    config: &ComparisonConfig,
+    spec: &ServerSpec<'_>,
     attack: Attack,
 ) -> anyhow::Result<AttackResult> {
-    remove(&recipe.data_dir)?;
-    let (mut server, _) = Server::start(recipe).await?;
-    fill(&server.endpoint).await?;
-    let healthy = Connection::open(&server.endpoint).await?;
-    // Warm up, so that the server can write its data and release the memory from filling.
-    let mut warm = Vec::new();
-    let mut failed = 0;
-    run_healthy_client(&healthy, pair.warm_up, &mut warm, &mut failed).await;
-    let mut quiet = Vec::new();
-    let mut during = Vec::new();
-    run_healthy_client(&healthy, pair.time, &mut quiet, &mut failed).await;
-    if failed > 0 {
-        bail!("{failed} requests failed before the attack");
+    remove_data_dir(&spec.data_dir)?;
+    let (mut server, _) = ServerProcess::start(spec).await?;
+    store_large_values(&server.endpoint).await?;
+    let healthy_connection = Connection::open(&server.endpoint).await?;
+
+    // The warm-up lets the server flush the stored values and release the memory they used.
+    let mut warm_up_latencies = Vec::new();
+    let mut failed_requests = 0;
+    run_healthy_client(
+        &healthy_connection,
+        config.warm_up,
+        &mut warm_up_latencies,
+        &mut failed_requests,
+    )
+    .await;
+
+    let mut baseline_latencies = Vec::new();
+    let mut attack_latencies = Vec::new();
+    run_healthy_client(
+        &healthy_connection,
+        config.duration,
+        &mut baseline_latencies,
+        &mut failed_requests,
+    )
+    .await;
+    if failed_requests > 0 {
+        bail!("{failed_requests} requests failed before the attack");
     }
-    let before = process::read(server.pid()).rss;
-    let outcome = Arc::new(Outcome::default());
-    let plan = Plan {
+
+    let rss_before = process::read_stats(server.pid()).rss;
+    let counters = Arc::new(AttackCounters::default());
+    let plan = AttackPlan {
         attack,
         address: server.endpoint.address.parse().context("an address")?,
-        until: Instant::now() + pair.time,
-        hello: hello(&server.endpoint)?,
-        key: KEY,
-        outcome: Arc::clone(&outcome),
+        deadline: Instant::now() + config.duration,
+        client_hello: encode_client_hello(&server.endpoint)?,
+        key: HEALTHY_CLIENT_KEY,
+        counters: Arc::clone(&counters),
     };
-    let attacking = std::thread::spawn(move || {
+
+    let attacker_thread = std::thread::spawn(move || {
         // Use the idle policy instead of niceness: a waking thread may have to wait for a nice
         // thread's time slice, but not for an idle thread's.
-        schedule(&["--idle"], 0)?;
+        set_scheduling_policy(&["--idle"], 0)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(plan.run());
         Ok::<_, io::Error>(())
     });
-    let watching = watch_memory(server.pid(), pair.time);
-    let ((), peak) =
-        tokio::join!(run_healthy_client(&healthy, pair.time, &mut during, &mut failed), watching);
-    attacking.join().map_err(|_| anyhow!("the attackers have panicked"))??;
-    server.check()?;
+
+    let rss_sampler = sample_peak_rss(server.pid(), config.duration);
+    let ((), peak_rss) = tokio::join!(
+        run_healthy_client(
+            &healthy_connection,
+            config.duration,
+            &mut attack_latencies,
+            &mut failed_requests
+        ),
+        rss_sampler
+    );
+    attacker_thread.join().map_err(|_| anyhow!("the attackers have panicked"))??;
+
+    server.ensure_running()?;
     server.kill();
-    remove(&recipe.data_dir)?;
+    remove_data_dir(&spec.data_dir)?;
+
     Ok(AttackResult {
-        quiet: histogram(&quiet),
-        during: histogram(&during),
-        failed,
-        growth: peak.saturating_sub(before),
-        connected: outcome.connected.load(Ordering::Relaxed),
-        closed: outcome.closed.load(Ordering::Relaxed),
+        baseline_latencies: build_histogram(&baseline_latencies),
+        attack_latencies: build_histogram(&attack_latencies),
+        failed_requests,
+        rss_growth_bytes: peak_rss.saturating_sub(rss_before),
+        opened_connections: counters.opened_connections.load(Ordering::Relaxed),
+        closed_connections: counters.closed_connections.load(Ordering::Relaxed),
     })
 }
 
-fn histogram(times: &[Duration]) -> Histogram<u64> {
-    let mut histogram = Histogram::new(3).expect("three digits are legal");
-    for time in times {
-        histogram.record(time.as_nanos() as u64).expect("an auto-resizing histogram");
+fn build_histogram(latencies: &[Duration]) -> Histogram<u64> {
+    let mut histogram = Histogram::new(3).expect("a precision of three digits is valid");
+    for latency in latencies {
+        histogram.record(latency.as_nanos() as u64).expect("the histogram resizes automatically");
     }
     histogram
 }
 
 /// Sets the scheduling policy of this thread with `chrt`.
-fn schedule(policy: &[&str], priority: u8) -> io::Result<()> {
-    let thread = nix::unistd::gettid().to_string();
-    let mut chrt = std::process::Command::new("chrt");
-    let done = chrt.args(policy).args(["--pid", &priority.to_string(), &thread]).status();
-    match done.map_err(|e| io::Error::other(format!("chrt (of util-linux): {e}")))? {
-        done if done.success() => Ok(()),
-        done => Err(io::Error::other(format!("chrt {}: {done}", policy.join(" ")))),
-    }
-}
+fn set_scheduling_policy(policy: &[&str], priority: u8) -> io::Result<()> {
+    let thread_id = nix::unistd::gettid().to_string();
+    let status = std::process::Command::new("chrt")
+        .args(policy)
+        .args(["--pid", &priority.to_string(), &thread_id])
+        .status()
+        .map_err(|error| io::Error::other(format!("chrt (of util-linux): {error}")))?;
 
-/// Returns the highest resident memory within `time`.
-async fn watch_memory(pid: u32, time: Duration) -> u64 {
-    let end = Instant::now() + time;
-    let mut peak = 0;
-    while Instant::now() < end {
-        peak = peak.max(process::read(pid).rss);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    peak
-}
-
-async fn fill(endpoint: &Endpoint) -> anyhow::Result<()> {
-    let connection = Connection::open(endpoint).await?;
-    for n in 0..STORED_VALUES {
-        let value = vec![b'v'; 1_000_000].into();
-        let put = pb::PutRequest { key: format!("bulk{n:04}").into(), value, ..Default::default() };
-        let put = connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await;
-        put.context("filling")?;
+    if !status.success() {
+        return Err(io::Error::other(format!("chrt {}: {status}", policy.join(" "))));
     }
     Ok(())
 }
 
-/// Sends puts and gets at a fixed rate for `time`. Each request starts on schedule, whether or not
-/// earlier ones have a reply. Otherwise one slow request would delay all later ones.
+/// Samples the RSS of a process for `duration` and returns the highest value, in bytes.
+async fn sample_peak_rss(pid: u32, duration: Duration) -> u64 {
+    let end = Instant::now() + duration;
+    let mut peak_rss = 0;
+    while Instant::now() < end {
+        peak_rss = peak_rss.max(process::read_stats(pid).rss);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    peak_rss
+}
+
+async fn store_large_values(endpoint: &Endpoint) -> anyhow::Result<()> {
+    let connection = Connection::open(endpoint).await?;
+    for index in 0..STORED_VALUES {
+        let value = vec![b'v'; 1_000_000].into();
+        let put =
+            pb::PutRequest { key: format!("bulk{index:04}").into(), value, ..Default::default() };
+        connection
+            .unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put)
+            .await
+            .context("filling")?;
+    }
+    Ok(())
+}
+
+/// Sends puts and gets at a fixed rate for `duration`. Each request starts on schedule, even if
+/// earlier ones are still pending. Otherwise one slow request would delay all later ones.
 async fn run_healthy_client(
     connection: &Connection,
-    time: Duration,
-    times: &mut Vec<Duration>,
-    failed: &mut u64,
+    duration: Duration,
+    latencies: &mut Vec<Duration>,
+    failed_requests: &mut u64,
 ) {
-    let begin = Instant::now();
-    let mut asked = JoinSet::new();
-    let due =
-        (0..).map(|n| (n, begin + REQUEST_INTERVAL * n)).take_while(|(_, due)| *due < begin + time);
-    for (n, due) in due {
-        tokio::time::sleep_until(due).await;
+    let start = Instant::now();
+    let mut requests = JoinSet::new();
+    for request_number in 0.. {
+        let scheduled_at = start + REQUEST_INTERVAL * request_number;
+        if scheduled_at >= start + duration {
+            break;
+        }
+
+        tokio::time::sleep_until(scheduled_at).await;
         let connection = connection.clone();
-        asked.spawn(async move {
-            let answered = tokio::time::timeout(REQUEST_TIMEOUT, request(&connection, n)).await;
-            (due.elapsed(), matches!(answered, Ok(Ok(()))))
+        requests.spawn(async move {
+            let result =
+                tokio::time::timeout(REQUEST_TIMEOUT, send_put_or_get(&connection, request_number))
+                    .await;
+            (scheduled_at.elapsed(), matches!(result, Ok(Ok(()))))
         });
     }
-    for (took, well) in asked.join_all().await {
-        times.push(took);
-        *failed += u64::from(!well);
+
+    for (latency, is_success) in requests.join_all().await {
+        latencies.push(latency);
+        if !is_success {
+            *failed_requests += 1;
+        }
     }
 }
 
-async fn request(connection: &Connection, n: u32) -> anyhow::Result<()> {
-    if n.is_multiple_of(2) {
-        let put =
-            pb::PutRequest { key: KEY.into(), value: vec![7; 256].into(), ..Default::default() };
-        let put = connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await;
-        return put.map(drop).map_err(Into::into);
+async fn send_put_or_get(connection: &Connection, request_number: u32) -> anyhow::Result<()> {
+    if request_number.is_multiple_of(2) {
+        let put = pb::PutRequest {
+            key: HEALTHY_CLIENT_KEY.into(),
+            value: vec![7; 256].into(),
+            ..Default::default()
+        };
+        connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await?;
+    } else {
+        let request = pb::RangeRequest { key: HEALTHY_CLIENT_KEY.into(), ..Default::default() };
+        connection.unary::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &request).await?;
     }
-    let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-    let get = connection.unary::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get).await;
-    get.map(drop).map_err(Into::into)
+    Ok(())
 }
 
-/// Returns the first message of a TLS handshake, or nothing for a plain endpoint.
-fn hello(endpoint: &Endpoint) -> anyhow::Result<Vec<u8>> {
+/// Returns a TLS ClientHello message, or no bytes if the endpoint does not use TLS.
+fn encode_client_hello(endpoint: &Endpoint) -> anyhow::Result<Vec<u8>> {
     let Some(config) = &endpoint.tls else { return Ok(Vec::new()) };
-    let name = ServerName::try_from("localhost").expect("a legal name");
+    let server_name = ServerName::try_from("localhost").expect("localhost is a valid DNS name");
     let mut client =
-        rustls::ClientConnection::new(Arc::clone(config), name).context("a handshake")?;
+        rustls::ClientConnection::new(Arc::clone(config), server_name).context("a handshake")?;
+
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes)?;
     bytes.flush()?;

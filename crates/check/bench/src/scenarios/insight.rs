@@ -1,4 +1,5 @@
-//! Benchmark of docs/insight.md: the cost of counting, and the time of `du` and of the console.
+//! Benchmarks the features in docs/insight.md: the cost of request accounting, and the response
+//! times of `etcdctl du` and the console.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -8,17 +9,17 @@ use anyhow::{Context as _, ensure};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::http;
 
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
-use crate::measure::loads::RANGE;
+use crate::measure::loads::RANGE_PATH;
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::servers::{Server, remove};
+use crate::measure::servers::{ServerPorts, ServerProcess, ServerSpec, remove_data_dir};
 use crate::measure::stats::Side;
-use crate::scenarios::compare::Pair;
+use crate::scenarios::compare::ComparisonConfig;
 
-const KEYS: u64 = 1_000_000;
-const PAGES: [&str; 9] = [
+const KEY_COUNT: u64 = 1_000_000;
+const CONSOLE_PAGES: [&str; 9] = [
     "",
     "storage",
     "keys?order=size",
@@ -30,101 +31,127 @@ const PAGES: [&str; 9] = [
     "events",
 ];
 
-/// Returns the pair in which both sides are our program, and only ours counts.
-pub(crate) fn against_no_counting(mut pair: Pair) -> Pair {
-    pair.theirs = pair.ours.clone();
-    pair.flags[1].push("--insight=false".to_owned());
-    pair
+/// Makes the reference side run the same Mainstay binary, but with request accounting disabled.
+pub(crate) fn disable_insight_on_reference(mut config: ComparisonConfig) -> ComparisonConfig {
+    config.reference_binary = config.mainstay_binary.clone();
+    config.flags[Side::Reference as usize].push("--insight=false".to_owned());
+    config
 }
 
-/// Prints the figures. Both sides get requests that fill every table for the time `flood`.
-pub(crate) async fn insight(pair: &Pair, flood: Duration) -> anyhow::Result<()> {
+/// Fills the accounting tables with requests for `flood_duration` and prints their memory cost.
+/// Then prints the response times of `du` and of the console.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    flood_duration: Duration,
+) -> anyhow::Result<()> {
     let mut servers = Vec::new();
-    for side in [Side::Ours, Side::Theirs] {
-        let recipe = crate::measure::servers::Recipe {
-            ports: mainstay_testing::free_ports(),
-            ..pair.recipe(side, None)
-        };
-        remove(&recipe.data_dir)?;
-        servers.push(Server::start(&recipe).await?.0);
+    for side in [Side::Mainstay, Side::Reference] {
+        let spec = ServerSpec { ports: ServerPorts::allocate(), ..config.server_spec(side, None) };
+        remove_data_dir(&spec.data_dir)?;
+        let (server, _) = ServerProcess::start(&spec).await?;
+        servers.push(server);
     }
-    let ours = &servers[0];
-    let theirs = &servers[1];
-    tokio::try_join!(read_long_names(ours, flood), read_long_names(theirs, flood))?;
-    let more = (process::read(ours.pid()).rss_anon as f64
-        - process::read(theirs.pid()).rss_anon as f64)
-        / MB;
+
+    let mainstay = &servers[0];
+    let reference = &servers[1];
+    tokio::try_join!(
+        read_unique_long_keys(mainstay, flood_duration),
+        read_unique_long_keys(reference, flood_duration)
+    )?;
+    let read_rss_anon = |server: &ServerProcess| process::read_stats(server.pid()).rss_anon as f64;
+    let overhead_mb = (read_rss_anon(mainstay) - read_rss_anon(reference)) / MB;
     print_line("\n| figure | |\n| --- | --- |");
     print_line(&format!(
-        "| memory of counting after {} s of long, new keys, MB | {more:.1} |",
-        flood.as_secs()
+        "| memory of counting after {} s of long, new keys, MB | {overhead_mb:.1} |",
+        flood_duration.as_secs()
     ));
-    fill(
-        &ours.endpoint,
-        Fill { keys: KEYS, among: None, value_bytes: 64, batch: 100, clients: 16, connections: 4 },
-    )
-    .await?;
-    let etcdctl = |args: &[&str]| {
-        let mut command = Command::new(pair.ours.with_file_name("etcdctl"));
-        command.args(["--endpoints", &ours.endpoint.address]).args(args).stdout(Stdio::piped());
+
+    let plan = FillPlan {
+        key_count: KEY_COUNT,
+        random_key_bound: None,
+        value_bytes: 64,
+        batch_size: 100,
+        clients: 16,
+        connections: 4,
+    };
+    fill_keys(&mainstay.endpoint, plan).await?;
+
+    let etcdctl_command = |args: &[&str]| {
+        let mut command = Command::new(config.mainstay_binary.with_file_name("etcdctl"));
+        command.args(["--endpoints", &mainstay.endpoint.address]).args(args).stdout(Stdio::piped());
         command
     };
-    // Below `k` each key is a row of its own, which is the worst case.
+    // `du k` is the worst case, because every key under that prefix gets its own row.
     for args in [&["du"][..], &["du", "k"], &["du", "--keys"]] {
-        let begun = Instant::now();
-        ensure!(etcdctl(args).output()?.status.success(), "etcdctl {args:?} fails");
+        let started_at = Instant::now();
+        ensure!(etcdctl_command(args).output()?.status.success(), "etcdctl {args:?} fails");
         print_line(&format!(
-            "| `{}` of {KEYS} keys, s | {:.2} |",
+            "| `{}` of {KEY_COUNT} keys, s | {:.2} |",
             args.join(" "),
-            begun.elapsed().as_secs_f64()
+            started_at.elapsed().as_secs_f64()
         ));
     }
-    let mut console = etcdctl(&["console", "--port=0", "-w=json"]).spawn()?;
+
+    let mut console = etcdctl_command(&["console", "--port=0", "-w=json"]).spawn()?;
     let mut output = BufReader::new(console.stdout.take().context("no output")?);
-    let mut line = String::new();
-    let timed = output.read_line(&mut line).map_err(Into::into).and_then(|_| time_pages(&line));
-    console.kill().and_then(|()| console.wait())?;
+    let mut announcement = String::new();
+    let pages_result = output
+        .read_line(&mut announcement)
+        .map_err(Into::into)
+        .and_then(|_| time_console_pages(&announcement));
+
+    console.kill()?;
+    console.wait()?;
     drop(servers);
-    [Side::Ours, Side::Theirs]
-        .into_iter()
-        .try_for_each(|side| remove(&pair.recipe(side, None).data_dir))?;
-    timed
+    for side in [Side::Mainstay, Side::Reference] {
+        remove_data_dir(&config.server_spec(side, None).data_dir)?;
+    }
+    pages_result
 }
 
-/// Reads keys of which each is a new group, 5,000 per second.
-async fn read_long_names(server: &Server, time: Duration) -> Result<(), GrpcError> {
+/// Reads 5,000 keys per second, each of which creates a new group in the accounting tables.
+async fn read_unique_long_keys(
+    server: &ServerProcess,
+    duration: Duration,
+) -> Result<(), GrpcError> {
     let connection = Connection::open(&server.endpoint).await?;
-    let mut ticks = tokio::time::interval(Duration::from_millis(10));
-    for tick in 0..time.as_millis() / 10 {
-        ticks.tick().await;
-        for n in 0..50 {
+    let mut ticker = tokio::time::interval(Duration::from_millis(10));
+    for tick in 0..duration.as_millis() / 10 {
+        ticker.tick().await;
+        for index in 0..50 {
             let request = pb::RangeRequest {
-                key: format!("/{tick}-{n:0>240}/a/b").into(),
+                key: format!("/{tick}-{index:0>240}/a/b").into(),
                 serializable: true,
                 ..Default::default()
             };
-            connection.unary::<_, pb::RangeResponse>(RANGE, &request).await?;
+            connection.unary::<_, pb::RangeResponse>(RANGE_PATH, &request).await?;
         }
     }
     Ok(())
 }
 
-fn time_pages(announcement: &str) -> anyhow::Result<()> {
-    let link: serde_json::Value = serde_json::from_str(announcement)?;
-    let (address, query) = link["link"]
+/// Prints the load time of each page. `announcement` is the JSON line with the console's link.
+fn time_console_pages(announcement: &str) -> anyhow::Result<()> {
+    let announcement_json: serde_json::Value = serde_json::from_str(announcement)?;
+    let (address, query) = announcement_json["link"]
         .as_str()
-        .and_then(|it| it.strip_prefix("http://")?.split_once('/'))
+        .and_then(|url| url.strip_prefix("http://")?.split_once('/'))
         .context("no link")?;
-    let get = |path: &str, cookie: &str| {
+    let get_page = |path: &str, cookie: &str| {
         http::request(address, "GET", path, &[("host", address), ("cookie", cookie)], b"")
     };
-    let welcome = get(&format!("/{query}"), "")?;
-    let (base, cookie) =
-        welcome.header("location").zip(welcome.header("set-cookie")).context("no cookie")?;
-    for page in PAGES {
-        let begun = Instant::now();
-        ensure!(get(&format!("{base}{page}"), cookie)?.status == 200, "the page /{page} fails");
-        print_line(&format!("| page /{page}, s | {:.2} |", begun.elapsed().as_secs_f64()));
+
+    let login_response = get_page(&format!("/{query}"), "")?;
+    let (base_path, cookie) = login_response
+        .header("location")
+        .zip(login_response.header("set-cookie"))
+        .context("no cookie")?;
+
+    for page in CONSOLE_PAGES {
+        let started_at = Instant::now();
+        let response = get_page(&format!("{base_path}{page}"), cookie)?;
+        ensure!(response.status == 200, "the page /{page} fails");
+        print_line(&format!("| page /{page}, s | {:.2} |", started_at.elapsed().as_secs_f64()));
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Benchmark of a db that is much larger than the memory of its member: loading, a start, a
-//! compaction, a defragmentation, a backup, and the replacement of the member.
+//! Benchmarks a database that is much larger than the member's memory: loading, startup,
+//! compaction, defragmentation, backup, and replacing the member.
 
 use std::time::{Duration, Instant};
 
@@ -7,207 +7,269 @@ use anyhow::{Context as _, ensure};
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::measure::cgroup::Cgroup;
-use crate::measure::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
-use crate::measure::loads::{Kind, Space};
+use crate::measure::loads::{KeySpace, LoadKind};
+use crate::measure::metrics::{MetricsTable, ReadAndPutProbes, TurnMetrics, run_timed};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::rows::{Loop, Row};
-use crate::measure::runner::{Plan, run};
-use crate::measure::servers::{Recipe, Server, remove};
-use crate::scenarios::compare::Pair;
-use crate::scenarios::maintenance::run_ctl;
-use crate::scenarios::space::{bytes_of, compact, defragment};
+use crate::measure::rows::{BenchRow, Pacing};
+use crate::measure::runner::{RunPlan, run_row};
+use crate::measure::servers::{ServerPorts, ServerProcess, ServerSpec, remove_data_dir};
+use crate::scenarios::compare::ComparisonConfig;
+use crate::scenarios::maintenance::run_cli_tool;
+use crate::scenarios::space::{compact, defragment, file_size_bytes};
 
-/// The first rate of puts is measured with so many times fewer keys.
-const SMALL_DIVISOR: u64 = 80;
-const QUOTA_FLAG: &str = "--quota-backend-bytes=-1";
-/// Time between two attempts to promote the new member, and the time for all of them.
-const PROMOTION_INTERVAL: Duration = Duration::from_millis(500);
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(900);
+/// For comparison, puts are first measured on a database that is smaller by this factor.
+const SMALL_DATABASE_DIVISOR: u64 = 80;
+const UNLIMITED_QUOTA_FLAG: &str = "--quota-backend-bytes=-1";
+/// Delay before a rejected membership change is retried.
+const MEMBERSHIP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Runs the servers in turns, each with `memory` bytes, and prints the table.
-pub(crate) async fn large(pair: &Pair, memory: u64) -> anyhow::Result<()> {
-    let mut all = Turns::default();
-    for side in pair.turns() {
-        let mut recipe = pair.recipe(side, None);
-        recipe.flags.insert(0, QUOTA_FLAG.to_owned());
-        remove(&recipe.data_dir)?;
-        let cgroup = Cgroup::new("first", memory)?;
-        let mut turn = Turn { pair, recipe: &recipe, figures: Figures::default() };
-        let done = turn.run(&cgroup, memory).await;
-        all.add_turn(side, turn.figures);
-        remove(&recipe.data_dir)?;
-        done.with_context(|| format!("{}: see {}", recipe.name, recipe.log().display()))?;
+/// Runs the benchmark on both sides under a memory limit, and prints the table.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    memory_limit_bytes: u64,
+) -> anyhow::Result<()> {
+    let mut table = MetricsTable::default();
+    for side in config.turn_order() {
+        let mut spec = config.server_spec(side, None);
+        spec.flags.insert(0, UNLIMITED_QUOTA_FLAG.to_owned());
+        remove_data_dir(&spec.data_dir)?;
+
+        let cgroup = Cgroup::new("first", memory_limit_bytes)?;
+        let mut turn = LargeDatabaseTurn { config, spec: &spec, metrics: TurnMetrics::default() };
+        let result = turn.measure_all(&cgroup, memory_limit_bytes).await;
+
+        table.add_turn(side, turn.metrics);
+        remove_data_dir(&spec.data_dir)?;
+        result.with_context(|| format!("{}: see {}", spec.name, spec.log_path().display()))?;
     }
+
     print_line(&format!(
-        "\n{} keys of {} B in {} MB of memory, cached pages included. Puts and reads beside each task, \
-         1,000 per second each, open loop.\n",
-        pair.keys,
-        pair.value_bytes,
-        memory as f64 / MB
+        "\n{} keys of {} B in {} MB of memory, cached pages included. Puts and reads beside each \
+         task, 1,000 per second each, open loop.\n",
+        config.key_count,
+        config.value_bytes,
+        memory_limit_bytes as f64 / MB
     ));
-    all.print();
+    table.print();
     Ok(())
 }
 
-/// The turn of one side.
-struct Turn<'a> {
-    pair: &'a Pair,
-    recipe: &'a Recipe<'a>,
-    figures: Figures,
+/// The settings of one turn, and the metrics collected so far.
+struct LargeDatabaseTurn<'a> {
+    config: &'a ComparisonConfig,
+    spec: &'a ServerSpec<'a>,
+    metrics: TurnMetrics,
 }
 
-impl Turn<'_> {
-    async fn run(&mut self, cgroup: &Cgroup, memory: u64) -> anyhow::Result<()> {
-        let (server, _) = self.start(cgroup).await?;
-        self.load(&server, 10, "small", (self.pair.keys / SMALL_DIVISOR).max(1)).await?;
+impl LargeDatabaseTurn<'_> {
+    async fn measure_all(
+        &mut self,
+        cgroup: &Cgroup,
+        memory_limit_bytes: u64,
+    ) -> anyhow::Result<()> {
+        let (server, _) = self.start_server(cgroup).await?;
+        self.measure_loading(
+            &server,
+            10,
+            "small",
+            (self.config.key_count / SMALL_DATABASE_DIVISOR).max(1),
+        )
+        .await?;
         server.kill();
-        remove(&self.recipe.data_dir)?;
-        let (server, _) = self.start(cgroup).await?;
-        self.load(&server, 20, "large", self.pair.keys).await?;
+        remove_data_dir(&self.spec.data_dir)?;
+
+        let (server, _) = self.start_server(cgroup).await?;
+        self.measure_loading(&server, 20, "large", self.config.key_count).await?;
         server.kill();
-        let (server, ready) = self.start(cgroup).await?;
-        self.figures.add(30, "ready after a kill, s", ready.as_secs_f64());
-        let to = Connection::open(&server.endpoint).await?;
-        self.task(&server, 40, "compaction", compact(&server.endpoint, &to)).await?;
-        self.task(&server, 50, "defragment", defragment(&to)).await?;
-        self.figures.add(55, "file after that, MB", self.file_bytes() / MB);
-        let backup = self.recipe.data_dir.with_extension("snapshot");
-        let path = backup.display().to_string();
-        let endpoint = format!("--endpoints={}", server.endpoint.address);
-        let etcdctl = self.recipe.binary.with_file_name("etcdctl");
-        self.task(&server, 60, "save", run_ctl(&etcdctl, &["snapshot", "save", &path, &endpoint]))
+
+        let (server, startup_time) = self.start_server(cgroup).await?;
+        self.metrics.add(30, "ready after a kill, s", startup_time.as_secs_f64());
+
+        let connection = Connection::open(&server.endpoint).await?;
+        self.measure_task(&server, 40, "compaction", compact(&server.endpoint, &connection))
             .await?;
-        std::fs::remove_file(&backup).context(path)?;
-        self.replace(server, &Cgroup::new("second", memory)?).await
+        self.measure_task(&server, 50, "defragment", defragment(&connection)).await?;
+        self.metrics.add(55, "file after that, MB", self.db_file_bytes() / MB);
+
+        let snapshot_path = self.spec.data_dir.with_extension("snapshot");
+        let snapshot_arg = snapshot_path.display().to_string();
+        let endpoints_flag = format!("--endpoints={}", server.endpoint.address);
+        let etcdctl = self.spec.binary.with_file_name("etcdctl");
+        let save_args = ["snapshot", "save", &snapshot_arg, &endpoints_flag];
+        self.measure_task(&server, 60, "save", run_cli_tool(&etcdctl, &save_args)).await?;
+        std::fs::remove_file(&snapshot_path).context(snapshot_arg)?;
+
+        self.replace_member(server, &Cgroup::new("second", memory_limit_bytes)?).await
     }
 
-    async fn start(&self, cgroup: &Cgroup) -> anyhow::Result<(Server, Duration)> {
-        let begun = Instant::now();
-        let mut server = Server::spawn_in(self.recipe, cgroup)?;
-        server.wait_ready(begun, &self.recipe.log()).await?;
-        Ok((server, begun.elapsed()))
+    async fn start_server(&self, cgroup: &Cgroup) -> anyhow::Result<(ServerProcess, Duration)> {
+        let started_at = Instant::now();
+        let mut server = ServerProcess::spawn_in_cgroup(self.spec, cgroup)?;
+        server.wait_ready(started_at, &self.spec.log_path()).await?;
+        Ok((server, started_at.elapsed()))
     }
 
-    fn file_bytes(&self) -> f64 {
-        bytes_of(&self.recipe.data_dir.join("member/snap/db"))
+    fn db_file_bytes(&self) -> f64 {
+        file_size_bytes(&self.spec.data_dir.join("member/snap/db"))
     }
 
     /// Fills the server, and measures puts of random keys.
-    async fn load(
+    async fn measure_loading(
         &mut self,
-        server: &Server,
+        server: &ServerProcess,
         position: u8,
         name: &str,
-        keys: u64,
+        key_count: u64,
     ) -> anyhow::Result<()> {
-        let Pair { value_bytes, warm_up, time, .. } = *self.pair;
-        let plan = Fill { keys, among: None, value_bytes, batch: 10, clients: 16, connections: 4 };
-        let (filled, span) = during(fill(&server.endpoint, plan)).await;
-        filled.context("filling")?;
-        self.figures.add(position, format!("{name}: loading, s"), seconds(span));
-        self.figures.add(position + 1, format!("{name}: file, MB"), self.file_bytes() / MB);
-        let row = Row { kind: Kind::Put, loop_: Loop::Closed(64) };
-        let space = Space { keys, value_bytes, pinned: 0 };
-        let puts = run(&server.target(), &Plan { row, space, warm_up, time }).await?;
-        ensure!(puts.errors == 0, "{row}: {}", puts.last_error);
-        self.figures.add(position + 2, format!("{name}: {row}, per second"), puts.per_second);
-        self.figures.add(position + 3, format!("{name}: {row}, p99 ms"), puts.p99_ms);
-        self.figures.add(
+        let ComparisonConfig { value_bytes, warm_up, duration, .. } = *self.config;
+        let plan = FillPlan {
+            key_count,
+            random_key_bound: None,
+            value_bytes,
+            batch_size: 10,
+            clients: 16,
+            connections: 4,
+        };
+        let (fill_result, span) = run_timed(fill_keys(&server.endpoint, plan)).await;
+        fill_result.context("filling")?;
+        self.metrics.add(position, format!("{name}: loading, s"), span.seconds());
+        self.metrics.add(position + 1, format!("{name}: file, MB"), self.db_file_bytes() / MB);
+
+        let row = BenchRow { kind: LoadKind::Put, pacing: Pacing::ClosedLoop(64) };
+        let key_space = KeySpace { key_count, value_bytes, pinned_revision: 0 };
+        let put_result =
+            run_row(&server.target(), &RunPlan { row, key_space, warm_up, duration }).await?;
+        ensure!(put_result.errors == 0, "{row}: {}", put_result.last_error);
+
+        self.metrics.add(
+            position + 2,
+            format!("{name}: {row}, per second"),
+            put_result.ops_per_second,
+        );
+        self.metrics.add(position + 3, format!("{name}: {row}, p99 ms"), put_result.p99_ms);
+        self.metrics.add(
             position + 4,
             format!("{name}: highest RSS, MB"),
-            process::read(server.pid()).rss_peak as f64 / MB,
+            process::read_stats(server.pid()).rss_peak as f64 / MB,
         );
         Ok(())
     }
 
-    /// Measures `work`, and the probes beside it.
-    async fn task<E: Into<anyhow::Error>>(
+    /// Records the duration of `task`, and the latency of reads and puts while it runs.
+    async fn measure_task<E: Into<anyhow::Error>>(
         &mut self,
-        server: &Server,
+        server: &ServerProcess,
         position: u8,
         name: &str,
-        work: impl Future<Output = Result<(), E>>,
+        task: impl Future<Output = Result<(), E>>,
     ) -> anyhow::Result<()> {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
-        let (done, span) = during(work).await;
-        done.map_err(Into::into).context(name.to_owned())?;
-        self.figures.add(position, format!("{name}, s"), seconds(span));
-        self.figures.add_latencies(position + 1, name, &probes.stop().await?, span);
+        let (result, span) = run_timed(task).await;
+        result.map_err(Into::into).context(name.to_owned())?;
+
+        self.metrics.add(position, format!("{name}, s"), span.seconds());
+        let samples = probes.stop().await?;
+        self.metrics.add_latencies(position + 1, name, &samples, span);
         Ok(())
     }
 
-    /// Adds a learner, promotes it, and removes the first member.
-    async fn replace(&mut self, first: Server, cgroup: &Cgroup) -> anyhow::Result<()> {
-        let mut recipe = self.recipe.clone();
-        recipe.name = "second";
-        recipe.data_dir.set_file_name("second.etcd");
-        recipe.ports = mainstay_testing::free_ports();
-        recipe.others = vec![(self.recipe.name.to_owned(), self.recipe.peer_address())];
-        recipe.flags.push("--initial-cluster-state=existing".to_owned());
-        remove(&recipe.data_dir)?;
-        let to = Connection::open(&first.endpoint).await?;
-        let add = pb::MemberAddRequest {
-            peer_ur_ls: vec![format!("http://{}", recipe.peer_address())],
+    /// Adds a learner, promotes it, transfers leadership to it, and removes the old member.
+    async fn replace_member(
+        &mut self,
+        old_member: ServerProcess,
+        cgroup: &Cgroup,
+    ) -> anyhow::Result<()> {
+        let mut spec = self.spec.clone();
+        spec.name = "second";
+        spec.data_dir.set_file_name("second.etcd");
+        spec.ports = ServerPorts::allocate();
+        spec.peers = vec![(self.spec.name.to_owned(), self.spec.peer_address())];
+        spec.flags.push("--initial-cluster-state=existing".to_owned());
+        remove_data_dir(&spec.data_dir)?;
+
+        let connection = Connection::open(&old_member.endpoint).await?;
+        let add_request = pb::MemberAddRequest {
+            peer_ur_ls: vec![format!("http://{}", spec.peer_address())],
             is_learner: true,
         };
-        let added: pb::MemberAddResponse =
-            to.unary("/etcdserverpb.Cluster/MemberAdd", &add).await?;
-        let (old, new) = added
+        let add_response: pb::MemberAddResponse =
+            connection.unary("/etcdserverpb.Cluster/MemberAdd", &add_request).await?;
+        let (old_id, new_id) = add_response
             .header
-            .zip(added.member)
-            .map(|(header, new)| (header.member_id, new.id))
+            .zip(add_response.member)
+            .map(|(header, member)| (header.member_id, member.id))
             .context("no member was added")?;
-        let mut second = Server::spawn_in(&recipe, cgroup)?;
-        let promote = pb::MemberPromoteRequest { id: new };
-        self.task(&first, 70, "new member until promoted", change(&to, "MemberPromote", promote))
+
+        let mut new_member = ServerProcess::spawn_in_cgroup(&spec, cgroup)?;
+        let promote_request = pb::MemberPromoteRequest { id: new_id };
+        let promotion = retry_membership_change(&connection, "MemberPromote", promote_request);
+        self.measure_task(&old_member, 70, "new member until promoted", promotion).await?;
+        new_member.wait_ready(Instant::now(), &spec.log_path()).await?;
+
+        let transfer_request = pb::MoveLeaderRequest { target_id: new_id };
+        connection
+            .unary::<_, pb::MoveLeaderResponse>(
+                "/etcdserverpb.Maintenance/MoveLeader",
+                &transfer_request,
+            )
             .await?;
-        second.wait_ready(Instant::now(), &recipe.log()).await?;
-        let transfer = pb::MoveLeaderRequest { target_id: new };
-        to.unary::<_, pb::MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &transfer)
-            .await?;
-        self.figures.add(
+        self.metrics.add(
             75,
             "first member: highest RSS since the kill, MB",
-            process::read(first.pid()).rss_peak as f64 / MB,
+            process::read_stats(old_member.pid()).rss_peak as f64 / MB,
         );
-        let to = Connection::open(&second.endpoint).await?;
-        change(&to, "MemberRemove", pb::MemberRemoveRequest { id: old }).await?;
-        first.kill();
-        let all = pb::RangeRequest {
+
+        let connection = Connection::open(&new_member.endpoint).await?;
+        retry_membership_change(
+            &connection,
+            "MemberRemove",
+            pb::MemberRemoveRequest { id: old_id },
+        )
+        .await?;
+        old_member.kill();
+
+        let count_request = pb::RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
             count_only: true,
             ..Default::default()
         };
-        let found: pb::RangeResponse = to.unary("/etcdserverpb.KV/Range", &all).await?;
-        ensure!(found.count as u64 == self.pair.keys, "the new member has {} keys", found.count);
-        self.figures.add(
+        let count_response: pb::RangeResponse =
+            connection.unary("/etcdserverpb.KV/Range", &count_request).await?;
+        ensure!(
+            count_response.count as u64 == self.config.key_count,
+            "the new member has {} keys",
+            count_response.count
+        );
+        self.metrics.add(
             76,
             "new member: highest RSS, MB",
-            process::read(second.pid()).rss_peak as f64 / MB,
+            process::read_stats(new_member.pid()).rss_peak as f64 / MB,
         );
-        second.kill();
-        remove(&recipe.data_dir)
+
+        new_member.kill();
+        remove_data_dir(&spec.data_dir)
     }
 }
 
-/// Repeats a change of the members until the cluster is ready for it.
-async fn change(
-    to: &Connection,
-    call: &str,
+/// Retries a membership change until the cluster accepts it or the timeout expires.
+async fn retry_membership_change(
+    connection: &Connection,
+    method: &str,
     request: impl prost::Message,
 ) -> Result<(), GrpcError> {
-    let path = format!("/etcdserverpb.Cluster/{call}");
-    let deadline = Instant::now() + PROMOTION_TIMEOUT;
+    let path = format!("/etcdserverpb.Cluster/{method}");
+    let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
     loop {
-        match to.unary::<_, ()>(&path, &request).await {
+        match connection.unary::<_, ()>(&path, &request).await {
             Err(GrpcError::Status { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(PROMOTION_INTERVAL).await
+                tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await
             }
-            done => return done,
+            result => return result,
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Benchmark of a learner that has much to catch up: the time until its promotion, and the latency
-//! of clients meanwhile.
+//! Benchmarks adding a learner to a large cluster: the time until it is promoted, and client
+//! latency while it catches up.
 //!
-//! Both sides keep a short log, so that the leader sends a snapshot. For Mainstay, one `etcdctl
-//! member add --learner --promote-when-ready` adds the learner. etcd has no such command, so the
-//! benchmark takes the steps of an operator's script.
+//! Both sides keep a short log, so that the leader has to send a snapshot. Mainstay uses
+//! `etcdctl member add --learner --promote-when-ready`. Upstream has no such option, so the
+//! benchmark adds the learner and retries the promotion, as an operator's script would.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -14,265 +14,319 @@ use anyhow::{Context as _, anyhow, bail};
 use hdrhistogram::Histogram;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint};
-use crate::measure::loads::{Client, Kind, Requester as _, Space};
-use crate::measure::process::{self, MB, Reading};
+use crate::measure::loads::{KeySpace, LoadClient, LoadKind, Requester as _};
+use crate::measure::process::{self, MB, ProcessStats};
 use crate::measure::report::{format_ratio, print_line};
 use crate::measure::request_schedule::RequestSchedule;
-use crate::measure::servers::{Recipe, Server, remove, version};
-use crate::measure::stats::{Side, median, turns};
-use crate::scenarios::cluster::{Cluster, MEMBERS};
-use crate::scenarios::compare::Pair;
+use crate::measure::servers::{
+    ServerPorts, ServerProcess, ServerSpec, binary_version, remove_data_dir,
+};
+use crate::measure::stats::{Side, median, turn_order};
+use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
+use crate::scenarios::compare::ComparisonConfig;
 
-/// Puts per second over all members.
-const PUTS: f64 = 200.0;
+/// Total put rate across all members.
+const PUTS_PER_SECOND: f64 = 200.0;
 /// Number of clients that send the puts.
-const CLIENTS: usize = 16;
+const CLIENT_COUNT: usize = 16;
 /// Duration of the measurement before the learner is added.
 const BASELINE_TIME: Duration = Duration::from_secs(10);
-/// Timeout for the promotion.
+/// How long to wait for the learner to be promoted.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two attempts to promote, as in `--promote-when-ready`.
-const PROMOTION_RETRY: Duration = Duration::from_millis(500);
-/// Interval at which the memory of leader and learner is read.
+const PROMOTION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the memory of the leader and the learner is sampled.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
-/// Name of the learner.
-const NAME: &str = "four";
+const LEARNER_NAME: &str = "four";
 
-/// Position of a figure in the table, and its name.
-type Name = (u8, &'static str);
-/// Results of one turn.
-type Figures = BTreeMap<Name, f64>;
+/// A metric's sort position in the table, and its name.
+type MetricKey = (u8, &'static str);
+/// The metrics that were measured in one turn.
+type TurnMetrics = BTreeMap<MetricKey, f64>;
 
-/// Runs both sides in turns and prints the table.
-pub(crate) async fn learner(pair: &Pair) -> anyhow::Result<()> {
-    let mut all: BTreeMap<Name, [Vec<f64>; 2]> = BTreeMap::new();
-    for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
+/// Runs the benchmark on both sides and prints the table.
+pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
+    let mut values_by_metric: BTreeMap<MetricKey, [Vec<f64>; 2]> = BTreeMap::new();
+    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
             side.name(),
             process::load_average()
         ));
-        for (name, value) in one_turn(pair, side).await? {
-            print_line(&format!("{:6} {:46} {value:>12.3}", side.name(), name.1));
-            all.entry(name).or_default()[side as usize].push(value);
+        for ((position, name), value) in run_turn(config, side).await? {
+            print_line(&format!("{:6} {name:46} {value:>12.3}", side.name()));
+            values_by_metric.entry((position, name)).or_default()[side as usize].push(value);
         }
     }
-    print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
     print_line(&format!(
-        "Three members with {} keys of {} B, {PUTS} puts per second over all of them; a fourth \
-         joins as a learner. Medians of {} turns.\n",
-        pair.keys, pair.value_bytes, pair.rounds
+        "\nours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
     ));
+    print_line(&format!(
+        "Three members with {} keys of {} B, {PUTS_PER_SECOND} puts per second over all of them; a \
+         fourth joins as a learner. Medians of {} turns.\n",
+        config.key_count, config.value_bytes, config.rounds
+    ));
+
     print_line("| figure | ours | theirs | ratio |\n| --- | --- | --- | --- |");
-    for ((_, name), sides) in &all {
-        let [a, b] = sides.each_ref().map(|turns| median(turns.iter().copied()));
-        print_line(&format!("| {name} | {a:.2} | {b:.2} | {} |", format_ratio([a, b])));
+    for ((_, name), values_by_side) in &values_by_metric {
+        let medians = values_by_side.each_ref().map(|values| median(values.iter().copied()));
+        let [mainstay, reference] = medians;
+        let ratio = format_ratio(medians);
+        print_line(&format!("| {name} | {mainstay:.2} | {reference:.2} | {ratio} |"));
     }
     Ok(())
 }
 
-async fn one_turn(pair: &Pair, side: Side) -> anyhow::Result<Figures> {
-    let mut cluster = Cluster::start_with(pair, side, &short_log(side)).await?;
-    let leader = cluster.leader().await?;
-    let endpoint = cluster.members[leader].server.endpoint.clone();
-    let batch = (400_000 / pair.value_bytes as u64).clamp(1, 100);
-    let keys = pair.keys;
-    let value_bytes = pair.value_bytes;
-    let filling = Fill { keys, among: None, value_bytes, batch, clients: 8, connections: 4 };
-    let failed = |e: &dyn std::fmt::Display| anyhow!("{}: {e}", side.name());
-    fill(&endpoint, filling).await.map_err(|e| failed(&e))?;
-    let mut figures = Figures::new();
-    figures.insert((10, "db, MB"), db_bytes(&endpoint).await? as f64 / MB);
+async fn run_turn(config: &ComparisonConfig, side: Side) -> anyhow::Result<TurnMetrics> {
+    let mut cluster = BenchCluster::start_with_flags(config, side, &short_log_flags(side)).await?;
+    let leader_index = cluster.wait_for_leader().await?;
+    let endpoint = cluster.members[leader_index].server.endpoint.clone();
+
+    let batch_size = (400_000 / config.value_bytes as u64).clamp(1, 100);
+    let key_count = config.key_count;
+    let value_bytes = config.value_bytes;
+    let fill_plan = FillPlan {
+        key_count,
+        random_key_bound: None,
+        value_bytes,
+        batch_size,
+        clients: 8,
+        connections: 4,
+    };
+    let side_error = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", side.name());
+    fill_keys(&endpoint, fill_plan).await.map_err(|error| side_error(&error))?;
+
+    let mut metrics = TurnMetrics::new();
+    metrics.insert((10, "db, MB"), fetch_db_size(&endpoint).await? as f64 / MB);
+
     let endpoints = cluster.members.iter().map(|member| member.server.endpoint.clone());
-    let puts = Puts::start(endpoints.collect(), pair).await.map_err(|e| failed(&e))?;
+    let background_puts = BackgroundPuts::start(endpoints.collect(), config)
+        .await
+        .map_err(|error| side_error(&error))?;
     tokio::time::sleep(BASELINE_TIME).await;
-    puts.record_latency(
-        &mut figures,
+    background_puts.record_latency(
+        &mut metrics,
         [(40, "puts before, p50 ms"), (41, "puts before, p99 ms"), (42, "puts before, longest ms")],
     );
-    let pid = cluster.members[leader].server.pid();
-    // Resets the kernel's peak value. A kernel without this function reports the peak since the
-    // process started.
-    let _ = std::fs::write(format!("/proc/{pid}/clear_refs"), "5");
-    let before = process::read(pid);
-    let new_member = learner_recipe(&cluster, pair, side)?;
-    let joined = add_and_promote(pair, side, &endpoint, &new_member, pid).await?;
-    puts.record_latency(
-        &mut figures,
+
+    let leader_pid = cluster.members[leader_index].server.pid();
+    // Reset the leader's peak RSS. A kernel that does not support this keeps reporting the peak
+    // since the process started.
+    let _ = std::fs::write(format!("/proc/{leader_pid}/clear_refs"), "5");
+    let leader_stats_before = process::read_stats(leader_pid);
+
+    let learner_spec = prepare_learner_spec(&cluster, config, side)?;
+    let promoted_member =
+        add_and_promote(config, side, &endpoint, &learner_spec, leader_pid).await?;
+    background_puts.record_latency(
+        &mut metrics,
         [
             (43, "puts meanwhile, p50 ms"),
             (44, "puts meanwhile, p99 ms"),
             (45, "puts meanwhile, longest ms"),
         ],
     );
-    let after = process::read(pid);
-    let seconds = |since: Reading, now: Reading| (now.cpu_ns - since.cpu_ns) as f64 / 1e9;
-    for (name, value) in [
-        ((20, "until it has a vote, s"), joined.took.as_secs_f64()),
-        ((30, "leader's RSS before, MB"), before.rss as f64 / MB),
-        ((31, "leader's highest RSS meanwhile, MB"), after.rss_peak as f64 / MB),
-        ((32, "leader's highest RssAnon meanwhile, MB"), joined.leader_anon as f64 / MB),
-        ((33, "leader's CPU meanwhile, s"), seconds(before, after)),
-        ((34, "learner's highest RSS, MB"), joined.learner.rss_peak as f64 / MB),
-        ((35, "learner's highest RssAnon, MB"), joined.learner_anon as f64 / MB),
-        ((36, "learner's CPU, s"), joined.learner.cpu_ns as f64 / 1e9),
-        ((46, "puts that failed"), puts.failed() as f64),
+
+    let leader_stats_after = process::read_stats(leader_pid);
+    let leader_cpu_seconds = (leader_stats_after.cpu_ns - leader_stats_before.cpu_ns) as f64 / 1e9;
+    for (metric_key, value) in [
+        ((20, "until it has a vote, s"), promoted_member.time_to_promotion.as_secs_f64()),
+        ((30, "leader's RSS before, MB"), leader_stats_before.rss as f64 / MB),
+        ((31, "leader's highest RSS meanwhile, MB"), leader_stats_after.rss_peak as f64 / MB),
+        (
+            (32, "leader's highest RssAnon meanwhile, MB"),
+            promoted_member.leader_peak_anon as f64 / MB,
+        ),
+        ((33, "leader's CPU meanwhile, s"), leader_cpu_seconds),
+        ((34, "learner's highest RSS, MB"), promoted_member.learner_stats.rss_peak as f64 / MB),
+        ((35, "learner's highest RssAnon, MB"), promoted_member.learner_peak_anon as f64 / MB),
+        ((36, "learner's CPU, s"), promoted_member.learner_stats.cpu_ns as f64 / 1e9),
+        ((46, "puts that failed"), background_puts.failure_count() as f64),
     ] {
-        figures.insert(name, value);
+        metrics.insert(metric_key, value);
     }
+
     cluster.wait_ready().await?;
-    joined.server.kill();
-    remove(&new_member.data_dir)?;
-    Ok(figures)
+    promoted_member.server.kill();
+    remove_data_dir(&learner_spec.data_dir)?;
+    Ok(metrics)
 }
 
-/// Returns flags for a log too short to bring a new member up to date.
-fn short_log(side: Side) -> Vec<String> {
-    let kept = match side {
-        Side::Ours => "--snapshot-catchup-entries=200",
-        // etcd 3.5's name of the flag.
-        Side::Theirs => "--experimental-snapshot-catchup-entries=200",
+/// Returns flags that keep the Raft log so short that a new member needs a snapshot.
+fn short_log_flags(side: Side) -> Vec<String> {
+    let catch_up_flag = match side {
+        Side::Mainstay => "--snapshot-catchup-entries=200",
+        // This is the flag's name in etcd 3.5.
+        Side::Reference => "--experimental-snapshot-catchup-entries=200",
     };
-    vec!["--snapshot-count=500".to_owned(), kept.to_owned()]
+    vec!["--snapshot-count=500".to_owned(), catch_up_flag.to_owned()]
 }
 
-fn learner_recipe<'a>(
-    cluster: &Cluster<'a>,
-    pair: &'a Pair,
+fn prepare_learner_spec<'a>(
+    cluster: &BenchCluster<'a>,
+    config: &'a ComparisonConfig,
     side: Side,
-) -> anyhow::Result<Recipe<'a>> {
-    let others = cluster.members.iter();
-    let mut flags = short_log(side);
+) -> anyhow::Result<ServerSpec<'a>> {
+    let peers = cluster
+        .members
+        .iter()
+        .map(|member| (member.spec.name.to_owned(), member.spec.peer_address()))
+        .collect();
+    let mut flags = short_log_flags(side);
     flags.push("--initial-cluster-state=existing".to_owned());
-    let recipe = Recipe {
-        name: NAME,
-        data_dir: pair.directory.join(format!("{}-{NAME}.etcd", side.name())),
-        ports: mainstay_testing::free_ports(),
-        others: others.map(|m| (m.recipe.name.to_owned(), m.recipe.peer_address())).collect(),
+
+    let spec = ServerSpec {
+        name: LEARNER_NAME,
+        data_dir: config.directory.join(format!("{}-{LEARNER_NAME}.etcd", side.name())),
+        ports: ServerPorts::allocate(),
+        peers,
         flags,
-        ..pair.recipe(side, None)
+        ..config.server_spec(side, None)
     };
-    remove(&recipe.data_dir)?;
-    Ok(recipe)
+    remove_data_dir(&spec.data_dir)?;
+    Ok(spec)
 }
 
-/// Member that was promoted.
+/// The former learner, and the measurements taken while it caught up.
 struct PromotedMember {
-    server: Server,
-    took: Duration,
-    learner: Reading,
-    learner_anon: u64,
-    leader_anon: u64,
+    server: ServerProcess,
+    time_to_promotion: Duration,
+    learner_stats: ProcessStats,
+    /// The learner's highest sampled anonymous RSS, in bytes.
+    learner_peak_anon: u64,
+    /// The leader's highest sampled anonymous RSS, in bytes.
+    leader_peak_anon: u64,
 }
 
 /// Adds the learner, starts it, and promotes it.
 async fn add_and_promote(
-    pair: &Pair,
+    config: &ComparisonConfig,
     side: Side,
     leader: &Endpoint,
-    recipe: &Recipe<'_>,
+    spec: &ServerSpec<'_>,
     leader_pid: u32,
 ) -> anyhow::Result<PromotedMember> {
-    let peer_url = format!("http://{}", recipe.peer_address());
-    let begun = Instant::now();
-    let adding = match side {
-        Side::Ours => PromotionMethod::begin(pair, leader, &peer_url)?,
-        Side::Theirs => PromotionMethod::Manual(add(leader, &peer_url).await?),
+    let peer_url = format!("http://{}", spec.peer_address());
+    let started_at = Instant::now();
+    let promotion_method = match side {
+        Side::Mainstay => PromotionMethod::spawn_etcdctl(config, leader, &peer_url)?,
+        Side::Reference => PromotionMethod::Manual(add_learner(leader, &peer_url).await?),
     };
-    wait_for_list(leader, begun).await?;
-    let server = Server::spawn(recipe)?;
-    let mut learner_anon = 0;
-    let mut leader_anon = 0;
-    let mut sampling = tokio::time::interval(MEMORY_INTERVAL);
-    let voting = adding.end(leader);
-    tokio::pin!(voting);
+    wait_until_learner_listed(leader, started_at).await?;
+    let server = ServerProcess::spawn(spec)?;
+
+    let mut learner_peak_anon = 0;
+    let mut leader_peak_anon = 0;
+    let mut sample_ticker = tokio::time::interval(MEMORY_INTERVAL);
+    let promotion = promotion_method.wait_for_promotion(leader);
+    tokio::pin!(promotion);
     loop {
         tokio::select! {
-            ended = &mut voting => break ended?,
-            _ = sampling.tick() => {
-                learner_anon = process::read(server.pid()).rss_anon.max(learner_anon);
-                leader_anon = process::read(leader_pid).rss_anon.max(leader_anon);
-                if begun.elapsed() > PROMOTION_TIMEOUT {
-                    bail!("no vote within {PROMOTION_TIMEOUT:?}; see {}", recipe.log().display());
+            result = &mut promotion => break result?,
+            _ = sample_ticker.tick() => {
+                let learner_anon = process::read_stats(server.pid()).rss_anon;
+                let leader_anon = process::read_stats(leader_pid).rss_anon;
+                learner_peak_anon = learner_peak_anon.max(learner_anon);
+                leader_peak_anon = leader_peak_anon.max(leader_anon);
+
+                if started_at.elapsed() > PROMOTION_TIMEOUT {
+                    let log_path = spec.log_path();
+                    bail!("no vote within {PROMOTION_TIMEOUT:?}; see {}", log_path.display());
                 }
             }
         }
     }
-    let took = begun.elapsed();
-    let learner = process::read(server.pid());
-    Ok(PromotedMember { server, took, learner, learner_anon, leader_anon })
+
+    let time_to_promotion = started_at.elapsed();
+    let learner_stats = process::read_stats(server.pid());
+    Ok(PromotedMember {
+        server,
+        time_to_promotion,
+        learner_stats,
+        learner_peak_anon,
+        leader_peak_anon,
+    })
 }
 
-/// Method that adds and promotes the learner.
+/// How the learner gets promoted.
 enum PromotionMethod {
-    /// Running `etcdctl` of Mainstay.
-    Command(tokio::process::Child),
-    /// Steps of a script, with the learner's id.
+    /// By this `etcdctl member add --promote-when-ready` process.
+    Etcdctl(tokio::process::Child),
+    /// By retrying `MemberPromote` with this member ID.
     Manual(u64),
 }
 
 impl PromotionMethod {
-    fn begin(pair: &Pair, leader: &Endpoint, peer_url: &str) -> anyhow::Result<PromotionMethod> {
-        let ctl = pair.ours.with_file_name("etcdctl");
-        let child = tokio::process::Command::new(&ctl)
+    fn spawn_etcdctl(
+        config: &ComparisonConfig,
+        leader: &Endpoint,
+        peer_url: &str,
+    ) -> anyhow::Result<PromotionMethod> {
+        let etcdctl = config.mainstay_binary.with_file_name("etcdctl");
+        let child = tokio::process::Command::new(&etcdctl)
             .arg(format!("--endpoints={}", leader.address))
-            .args(["member", "add", NAME, "--learner", "--promote-when-ready"])
+            .args(["member", "add", LEARNER_NAME, "--learner", "--promote-when-ready"])
             .arg(format!("--peer-urls={peer_url}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
-            .spawn();
-        child.map(PromotionMethod::Command).with_context(|| ctl.display().to_string())
+            .spawn()
+            .with_context(|| etcdctl.display().to_string())?;
+        Ok(PromotionMethod::Etcdctl(child))
     }
 
-    /// Waits until the learner is promoted.
-    async fn end(self, leader: &Endpoint) -> anyhow::Result<()> {
+    async fn wait_for_promotion(self, leader: &Endpoint) -> anyhow::Result<()> {
         match self {
-            PromotionMethod::Command(mut child) => match child.wait().await {
+            PromotionMethod::Etcdctl(mut child) => match child.wait().await {
                 Ok(status) if status.success() => Ok(()),
                 Ok(status) => Err(anyhow!("etcdctl ended with {status}")),
-                Err(e) => Err(anyhow!("etcdctl: {e}")),
+                Err(error) => Err(anyhow!("etcdctl: {error}")),
             },
             PromotionMethod::Manual(id) => {
                 let connection = Connection::open(leader).await?;
                 let request = pb::MemberPromoteRequest { id };
                 loop {
-                    let promoted: Result<pb::MemberPromoteResponse, _> =
+                    let result: Result<pb::MemberPromoteResponse, _> =
                         connection.unary("/etcdserverpb.Cluster/MemberPromote", &request).await;
-                    if promoted.is_ok() {
+                    if result.is_ok() {
                         return Ok(());
                     }
-                    tokio::time::sleep(PROMOTION_RETRY).await;
+                    tokio::time::sleep(PROMOTION_RETRY_INTERVAL).await;
                 }
             }
         }
     }
 }
 
-async fn add(leader: &Endpoint, peer_url: &str) -> anyhow::Result<u64> {
+/// Adds a learner and returns its member ID.
+async fn add_learner(leader: &Endpoint, peer_url: &str) -> anyhow::Result<u64> {
     let connection = Connection::open(leader).await?;
     let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
-    let added: pb::MemberAddResponse = connection
+    let response: pb::MemberAddResponse = connection
         .unary("/etcdserverpb.Cluster/MemberAdd", &request)
         .await
         .context("member add")?;
-    Ok(added.member.map_or(0, |member| member.id))
+    Ok(response.member.map_or(0, |member| member.id))
 }
 
-/// Waits until the leader's member list has the new member, which may then start.
-async fn wait_for_list(leader: &Endpoint, begun: Instant) -> anyhow::Result<()> {
+/// Waits until the learner appears in the leader's member list. Only then can it be started.
+async fn wait_until_learner_listed(leader: &Endpoint, started_at: Instant) -> anyhow::Result<()> {
     let connection = Connection::open(leader).await?;
     let request = pb::MemberListRequest { linearizable: true };
-    while begun.elapsed() < PROMOTION_TIMEOUT {
-        let list: pb::MemberListResponse = connection
+
+    while started_at.elapsed() < PROMOTION_TIMEOUT {
+        let response: pb::MemberListResponse = connection
             .unary("/etcdserverpb.Cluster/MemberList", &request)
             .await
             .context("member list")?;
-        if list.members.len() > MEMBERS {
+        if response.members.len() > MEMBER_COUNT {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -280,75 +334,95 @@ async fn wait_for_list(leader: &Endpoint, begun: Instant) -> anyhow::Result<()> 
     Err(anyhow!("the learner was never added"))
 }
 
-async fn db_bytes(endpoint: &Endpoint) -> anyhow::Result<i64> {
+async fn fetch_db_size(endpoint: &Endpoint) -> anyhow::Result<i64> {
     let connection = Connection::open(endpoint).await?;
-    let status: Result<pb::StatusResponse, _> =
-        connection.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await;
-    status.map(|status| status.db_size).context("status")
+    let status: pb::StatusResponse = connection
+        .unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {})
+        .await
+        .context("status")?;
+    Ok(status.db_size)
 }
 
-/// Puts at a steady rate through all members, until this is dropped.
-struct Puts {
+/// Sends puts to all members at a steady rate until it is dropped.
+struct BackgroundPuts {
     tasks: Vec<tokio::task::JoinHandle<()>>,
-    seen: Arc<Mutex<PutStats>>,
+    stats: Arc<Mutex<PutStats>>,
 }
 
 struct PutStats {
     /// Latencies in nanoseconds since the last report.
     latency: Histogram<u64>,
-    failed: u64,
+    failure_count: u64,
 }
 
-impl Puts {
-    async fn start(endpoints: Vec<Endpoint>, pair: &Pair) -> anyhow::Result<Puts> {
-        let space = Space { keys: pair.keys, value_bytes: 256, pinned: 0 };
-        let seen = PutStats { latency: new_histogram(), failed: 0 };
-        let seen = Arc::new(Mutex::new(seen));
+impl BackgroundPuts {
+    async fn start(
+        endpoints: Vec<Endpoint>,
+        config: &ComparisonConfig,
+    ) -> anyhow::Result<BackgroundPuts> {
+        let key_space =
+            KeySpace { key_count: config.key_count, value_bytes: 256, pinned_revision: 0 };
+        let stats = Arc::new(Mutex::new(PutStats { latency: new_histogram(), failure_count: 0 }));
         let end = tokio::time::Instant::now() + BASELINE_TIME + 2 * PROMOTION_TIMEOUT;
-        let schedule = RequestSchedule::start(PUTS, end)?;
+        let schedule = RequestSchedule::start(PUTS_PER_SECOND, end)?;
+
         let mut tasks = Vec::new();
-        for number in 0..CLIENTS {
-            let endpoint = &endpoints[number % endpoints.len()];
+        for client_index in 0..CLIENT_COUNT {
+            let endpoint = &endpoints[client_index % endpoints.len()];
             let connection = Connection::open(endpoint).await?;
-            let client = Client::new(connection, Kind::Put, space, number as u64, CLIENTS as u64);
-            tasks.push(tokio::spawn(put(client, Arc::clone(&schedule), Arc::clone(&seen))));
+            let client = LoadClient::new(
+                connection,
+                LoadKind::Put,
+                key_space,
+                client_index as u64,
+                CLIENT_COUNT as u64,
+            );
+            tasks.push(tokio::spawn(run_writer(client, Arc::clone(&schedule), Arc::clone(&stats))));
         }
-        Ok(Puts { tasks, seen })
+        Ok(BackgroundPuts { tasks, stats })
     }
 
-    /// Records p50, p99 and maximum since the last call.
-    fn record_latency(&self, figures: &mut Figures, names: [Name; 3]) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let latency = std::mem::replace(&mut seen.latency, new_histogram());
-        let ms = |nanos: u64| nanos as f64 / 1e6;
-        let of = [latency.value_at_quantile(0.5), latency.value_at_quantile(0.99), latency.max()];
-        figures.extend(names.into_iter().zip(of.map(ms)));
+    /// Records the p50, p99 and maximum latency since the previous call.
+    fn record_latency(&self, metrics: &mut TurnMetrics, metric_keys: [MetricKey; 3]) {
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let latency = std::mem::replace(&mut stats.latency, new_histogram());
+
+        let to_millis = |latency_ns: u64| latency_ns as f64 / 1e6;
+        let latencies_ns =
+            [latency.value_at_quantile(0.5), latency.value_at_quantile(0.99), latency.max()];
+        metrics.extend(metric_keys.into_iter().zip(latencies_ns.map(to_millis)));
     }
 
-    fn failed(&self) -> u64 {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).failed
+    fn failure_count(&self) -> u64 {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).failure_count
     }
 }
 
-impl Drop for Puts {
+impl Drop for BackgroundPuts {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 }
 
 fn new_histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits are legal")
+    Histogram::new(3).expect("a precision of three digits is valid")
 }
 
-async fn put(mut client: Client, schedule: Arc<RequestSchedule>, seen: Arc<Mutex<PutStats>>) {
-    while let Some(due) = schedule.next().await {
-        let answered = client.send_request().await.is_ok();
-        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if answered {
-            let nanos = due.elapsed().as_nanos() as u64;
-            seen.latency.record(nanos).expect("an auto-resizing histogram");
+async fn run_writer(
+    mut client: LoadClient,
+    schedule: Arc<RequestSchedule>,
+    stats: Arc<Mutex<PutStats>>,
+) {
+    while let Some(scheduled_at) = schedule.next().await {
+        let is_success = client.send_request().await.is_ok();
+        let mut stats = stats.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_success {
+            let latency_ns = scheduled_at.elapsed().as_nanos() as u64;
+            stats.latency.record(latency_ns).expect("the histogram resizes automatically");
         } else {
-            seen.failed += 1;
+            stats.failure_count += 1;
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Benchmark of logins: their rate, and the latency of puts meanwhile.
+//! Benchmarks the login rate, and the latency of puts during a flood of logins.
 //!
 //! A client sends puts at a steady rate, in an open loop. Meanwhile other clients log in as fast as
-//! possible: with correct passwords, with wrong ones, and as unknown users. Finally the response
-//! times of a few wrong logins show whether they reveal which users exist.
+//! possible: with correct passwords, with wrong ones, and as unknown users. Finally, a few failed
+//! logins are timed to check whether the response time reveals which users exist.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,128 +14,162 @@ use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::measure::figures::{Figures, Turns};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
+use crate::measure::metrics::{MetricsTable, TurnMetrics};
 use crate::measure::process;
 use crate::measure::report::print_line;
-use crate::measure::servers::{Recipe, Server, remove, version};
-use crate::measure::stats::{median, turns};
-use crate::scenarios::compare::Pair;
+use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
+use crate::measure::stats::{median, turn_order};
+use crate::scenarios::compare::ComparisonConfig;
 
 /// Number of clients that log in concurrently.
-const CLIENTS: usize = 64;
-/// Number of users besides root.
-const USERS: usize = 8;
+const CLIENT_COUNT: usize = 64;
+/// Number of users in addition to root.
+const USER_COUNT: usize = 8;
 /// Interval between two puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of timed wrong logins of each kind.
+/// Number of failed logins that are timed, both for an existing and for an unknown user.
 const TIMED_LOGINS: usize = 24;
 /// Upper limit for a recorded latency, in microseconds.
-const WAIT_MAX_MICROS: u64 = 600_000_000;
-/// Pause between two phases, in which the requests of the last one finish.
+const LATENCY_MAX_MICROS: u64 = 600_000_000;
+/// Pause between phases, which lets the requests of the previous phase finish.
 const PHASE_PAUSE: Duration = Duration::from_secs(3);
 
-const ADD: &str = "/etcdserverpb.Auth/UserAdd";
-const GRANT: &str = "/etcdserverpb.Auth/UserGrantRole";
-const ENABLE: &str = "/etcdserverpb.Auth/AuthEnable";
-const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
-const PUT: &str = "/etcdserverpb.KV/Put";
+const USER_ADD_PATH: &str = "/etcdserverpb.Auth/UserAdd";
+const GRANT_ROLE_PATH: &str = "/etcdserverpb.Auth/UserGrantRole";
+const AUTH_ENABLE_PATH: &str = "/etcdserverpb.Auth/AuthEnable";
+const AUTHENTICATE_PATH: &str = "/etcdserverpb.Auth/Authenticate";
+const PUT_PATH: &str = "/etcdserverpb.KV/Put";
 
-/// Runs both servers in turns and prints the table.
-pub(crate) async fn login(pair: &Pair, signed: bool) -> anyhow::Result<()> {
-    let mut all = Turns::default();
-    for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
+/// Runs the benchmark on both sides and prints the table.
+pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> anyhow::Result<()> {
+    let mut table = MetricsTable::default();
+    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
             side.name(),
             process::load_average()
         ));
-        let mut recipe = pair.recipe(side, None);
-        if signed {
-            let key = pair.directory.join("login.key");
-            std::fs::write(&key, "a secret of the benchmark, and nobody else's")
-                .with_context(|| key.display().to_string())?;
-            let key = key.display();
-            recipe.flags.push(format!("--auth-token=jwt,sign-method=HS256,priv-key={key}"));
+
+        let mut spec = config.server_spec(side, None);
+        if use_jwt {
+            let key_path = config.directory.join("login.key");
+            std::fs::write(&key_path, "a secret of the benchmark, and nobody else's")
+                .with_context(|| key_path.display().to_string())?;
+            let jwt_flag =
+                format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key_path.display());
+            spec.flags.push(jwt_flag);
         }
-        all.add_turn(side, one_turn(&recipe, pair.time).await?);
+        table.add_turn(side, run_turn(&spec, config.duration).await?);
     }
-    print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
     print_line(&format!(
-        "{CLIENTS} clients log in without a pause for {} s each time, {USERS} users, bcrypt cost \
-         10, {} tokens; beside them {} puts/s, open loop. Medians of {} turns.\n",
-        pair.time.as_secs(),
-        if signed { "signed" } else { "simple" },
-        1000 / PUT_INTERVAL.as_millis(),
-        pair.rounds
+        "\nours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
     ));
-    all.print();
+    print_line(&format!(
+        "{CLIENT_COUNT} clients log in without a pause for {} s each time, {USER_COUNT} users, \
+         bcrypt cost 10, {} tokens; beside them {} puts/s, open loop. Medians of {} turns.\n",
+        config.duration.as_secs(),
+        if use_jwt { "signed" } else { "simple" },
+        1000 / PUT_INTERVAL.as_millis(),
+        config.rounds
+    ));
+    table.print();
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, time: Duration) -> anyhow::Result<Figures> {
-    remove(&recipe.data_dir)?;
-    let (mut server, _) = Server::start(recipe).await?;
-    let mut figures = Figures::default();
-    let shown = measure(&server, time, &mut figures).await;
-    server.check()?;
-    shown.with_context(|| recipe.name.to_string())?;
+async fn run_turn(spec: &ServerSpec<'_>, duration: Duration) -> anyhow::Result<TurnMetrics> {
+    remove_data_dir(&spec.data_dir)?;
+    let (mut server, _) = ServerProcess::start(spec).await?;
+
+    let mut metrics = TurnMetrics::default();
+    let result = collect_metrics(&server, duration, &mut metrics).await;
+    server.ensure_running()?;
+    result.with_context(|| spec.name.to_string())?;
+
     server.kill();
-    remove(&recipe.data_dir)?;
-    Ok(figures)
+    remove_data_dir(&spec.data_dir)?;
+    Ok(metrics)
 }
 
-async fn measure(server: &Server, time: Duration, figures: &mut Figures) -> Result<(), GrpcError> {
-    let healthy = Connection::open(&server.endpoint).await?;
-    set_up(&healthy).await?;
-    let token = authenticate(&healthy, "root", "right").await?;
-    let healthy = healthy.with_token(&token);
-    let puts = steady_puts(&healthy, time).await?;
-    figures.add(0, "alone: p99 of puts, ms", puts);
-    for (position, kind) in [(10, Kind::Correct), (20, Kind::Wrong), (30, Kind::Unknown)] {
+async fn collect_metrics(
+    server: &ServerProcess,
+    duration: Duration,
+    metrics: &mut TurnMetrics,
+) -> Result<(), GrpcError> {
+    let connection = Connection::open(&server.endpoint).await?;
+    enable_auth(&connection).await?;
+    let token = authenticate(&connection, "root", "right").await?;
+    let root_connection = connection.with_token(&token);
+
+    let put_p99_ms = measure_put_p99(&root_connection, duration).await?;
+    metrics.add(0, "alone: p99 of puts, ms", put_p99_ms);
+
+    for (position, kind) in [
+        (10, LoginKind::CorrectPassword),
+        (20, LoginKind::WrongPassword),
+        (30, LoginKind::UnknownUser),
+    ] {
         tokio::time::sleep(PHASE_PAUSE).await;
-        let before = process::read(server.pid());
-        let storm = LoginLoad::begin(&server.endpoint, kind).await?;
-        let begun = Instant::now();
-        let puts = steady_puts(&healthy, time).await?;
-        let [answered, refused] = storm.end().await?;
-        let spent = process::read(server.pid()).cpu_ns.saturating_sub(before.cpu_ns);
-        let seconds = begun.elapsed().as_secs_f64();
+        let stats_before = process::read_stats(server.pid());
+        let login_load = LoginLoad::start(&server.endpoint, kind).await?;
+        let started_at = Instant::now();
+        let put_p99_ms = measure_put_p99(&root_connection, duration).await?;
+        let [processed_count, rate_limited_count] = login_load.stop().await?;
+        let cpu_ns = process::read_stats(server.pid()).cpu_ns.saturating_sub(stats_before.cpu_ns);
+        let seconds = started_at.elapsed().as_secs_f64();
+
         let name = kind.name();
-        figures.add(position, format!("{name}: answered per second"), answered as f64 / seconds);
-        figures.add(
+        metrics.add(
+            position,
+            format!("{name}: answered per second"),
+            processed_count as f64 / seconds,
+        );
+        metrics.add(
             position + 1,
             format!("{name}: told to wait, per second"),
-            refused as f64 / seconds,
+            rate_limited_count as f64 / seconds,
         );
-        figures.add(position + 2, format!("{name}: p99 of puts, ms"), puts);
-        figures.add(
+        metrics.add(position + 2, format!("{name}: p99 of puts, ms"), put_p99_ms);
+        metrics.add(
             position + 3,
             format!("{name}: CPU of the server, cores"),
-            spent as f64 / 1e9 / seconds,
+            cpu_ns as f64 / 1e9 / seconds,
         );
     }
-    let (known, unknown) = time_wrong_logins(&server.endpoint).await?;
-    figures.add(40, "a wrong password of a user, ms", known);
-    figures.add(41, "a wrong password of nobody, ms", unknown);
-    figures.add(42, "difference, % of the former", (known - unknown).abs() / known * 100.0);
+
+    let (existing_user_ms, unknown_user_ms) = time_failed_logins(&server.endpoint).await?;
+    metrics.add(40, "a wrong password of a user, ms", existing_user_ms);
+    metrics.add(41, "a wrong password of nobody, ms", unknown_user_ms);
+    metrics.add(
+        42,
+        "difference, % of the former",
+        (existing_user_ms - unknown_user_ms).abs() / existing_user_ms * 100.0,
+    );
     Ok(())
 }
 
-fn user(n: usize) -> String {
-    format!("user{}", n % USERS)
+fn user_name(index: usize) -> String {
+    format!("user{}", index % USER_COUNT)
 }
 
-async fn set_up(connection: &Connection) -> Result<(), GrpcError> {
-    let names = (0..USERS).map(user).chain(["root".to_owned()]);
+/// Creates the users and enables authentication.
+async fn enable_auth(connection: &Connection) -> Result<(), GrpcError> {
+    let names = (0..USER_COUNT).map(user_name).chain(["root".to_owned()]);
     for name in names {
-        let add = pb::AuthUserAddRequest { name, password: "right".into(), ..Default::default() };
-        let _: pb::AuthUserAddResponse = connection.unary(ADD, &add).await?;
+        let add_request =
+            pb::AuthUserAddRequest { name, password: "right".into(), ..Default::default() };
+        let _: pb::AuthUserAddResponse = connection.unary(USER_ADD_PATH, &add_request).await?;
     }
-    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-    let _: pb::AuthUserGrantRoleResponse = connection.unary(GRANT, &grant).await?;
-    let _: pb::AuthEnableResponse = connection.unary(ENABLE, &pb::AuthEnableRequest {}).await?;
+
+    let grant_request = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    let _: pb::AuthUserGrantRoleResponse =
+        connection.unary(GRANT_ROLE_PATH, &grant_request).await?;
+    let _: pb::AuthEnableResponse =
+        connection.unary(AUTH_ENABLE_PATH, &pb::AuthEnableRequest {}).await?;
     Ok(())
 }
 
@@ -145,95 +179,106 @@ async fn authenticate(
     password: &str,
 ) -> Result<String, GrpcError> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    let answer: pb::AuthenticateResponse = connection.unary(LOGIN, &request).await?;
-    Ok(answer.token)
+    let response: pb::AuthenticateResponse = connection.unary(AUTHENTICATE_PATH, &request).await?;
+    Ok(response.token)
 }
 
 /// Sends puts at the fixed rate, without waiting for earlier replies. Returns the p99 of their
 /// latency in milliseconds.
-async fn steady_puts(connection: &Connection, time: Duration) -> Result<f64, GrpcError> {
-    let begun = Instant::now();
+async fn measure_put_p99(connection: &Connection, duration: Duration) -> Result<f64, GrpcError> {
+    let started_at = Instant::now();
     let mut tasks = Vec::new();
-    while begun.elapsed() < time {
-        let meant = begun + PUT_INTERVAL * tasks.len() as u32;
-        tokio::time::sleep_until(meant).await;
+    while started_at.elapsed() < duration {
+        let scheduled_at = started_at + PUT_INTERVAL * tasks.len() as u32;
+        tokio::time::sleep_until(scheduled_at).await;
         let connection = connection.clone();
         tasks.push(tokio::spawn(async move {
             let put =
                 pb::PutRequest { key: "healthy".into(), value: "v".into(), ..Default::default() };
-            let _: pb::PutResponse = connection.unary(PUT, &put).await?;
-            Ok::<_, GrpcError>(meant.elapsed())
+            let _: pb::PutResponse = connection.unary(PUT_PATH, &put).await?;
+            Ok::<_, GrpcError>(scheduled_at.elapsed())
         }));
     }
-    let waits = Histogram::<u64>::new_with_bounds(1, WAIT_MAX_MICROS, 3);
-    let mut waits = waits.expect("legal bounds");
+
+    let mut latencies = Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_MICROS, 3)
+        .expect("the histogram bounds are valid");
     for task in tasks {
-        let wait = task.await.map_err(|e| GrpcError::Malformed(e.to_string()))??;
-        waits.saturating_record(wait.as_micros() as u64);
+        let latency = task.await.map_err(|error| GrpcError::Malformed(error.to_string()))??;
+        latencies.saturating_record(latency.as_micros() as u64);
     }
-    Ok(waits.value_at_quantile(0.99) as f64 / 1e3)
+    Ok(latencies.value_at_quantile(0.99) as f64 / 1e3)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Correct,
-    Wrong,
-    Unknown,
+enum LoginKind {
+    CorrectPassword,
+    WrongPassword,
+    UnknownUser,
 }
 
-impl Kind {
+impl LoginKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Correct => "right logins",
-            Kind::Wrong => "wrong logins",
-            Kind::Unknown => "logins of nobody",
+            LoginKind::CorrectPassword => "right logins",
+            LoginKind::WrongPassword => "wrong logins",
+            LoginKind::UnknownUser => "logins of nobody",
         }
     }
 
-    /// Returns name and password for a client's next login.
-    fn login(self, client: usize, turn: u64) -> (String, String) {
+    /// Returns the user name and password for a login attempt.
+    fn credentials(self, client_index: usize, attempt: u64) -> (String, String) {
         match self {
-            Kind::Correct => (user(client), "right".into()),
-            Kind::Wrong => (user(client), format!("wrong {client} {turn}")),
-            Kind::Unknown => (format!("nobody {client} {turn}"), "right".into()),
+            LoginKind::CorrectPassword => (user_name(client_index), "right".into()),
+            LoginKind::WrongPassword => {
+                (user_name(client_index), format!("wrong {client_index} {attempt}"))
+            }
+            LoginKind::UnknownUser => (format!("nobody {client_index} {attempt}"), "right".into()),
         }
     }
 }
 
-/// Logins in progress.
+/// How the server handled a login.
+enum LoginOutcome {
+    /// The login succeeded or failed with `invalid user ID or password`, as expected.
+    Processed,
+    RateLimited,
+}
+
+/// Clients that log in continuously.
 struct LoginLoad {
-    /// Number of logins that succeeded or failed with `invalid user ID or password`, and of those
-    /// refused by the rate limit.
+    /// Number of logins, indexed by [`LoginOutcome`].
     counts: Arc<[AtomicU64; 2]>,
     clients: Vec<JoinHandle<Result<(), GrpcError>>>,
 }
 
 impl LoginLoad {
-    async fn begin(endpoint: &Endpoint, kind: Kind) -> Result<LoginLoad, GrpcError> {
+    async fn start(endpoint: &Endpoint, kind: LoginKind) -> Result<LoginLoad, GrpcError> {
         let counts: Arc<[AtomicU64; 2]> = Arc::default();
         let mut clients = Vec::new();
-        for client in 0..CLIENTS {
+        for client_index in 0..CLIENT_COUNT {
             let connection = Connection::open(endpoint).await?;
             let counts = Arc::clone(&counts);
             clients.push(tokio::spawn(async move {
-                let mut turn = 0;
+                let mut attempt = 0;
                 loop {
-                    turn += 1;
-                    let (name, password) = kind.login(client, turn);
-                    let answer = authenticate(&connection, &name, &password).await;
-                    counts[outcome(kind, answer)?].fetch_add(1, Ordering::Relaxed);
+                    attempt += 1;
+                    let (name, password) = kind.credentials(client_index, attempt);
+                    let result = authenticate(&connection, &name, &password).await;
+                    let outcome = classify_login(kind, result)?;
+                    counts[outcome as usize].fetch_add(1, Ordering::Relaxed);
                 }
             }));
         }
         Ok(LoginLoad { counts, clients })
     }
 
-    async fn end(self) -> Result<[u64; 2], GrpcError> {
+    /// Stops the clients and returns the numbers of processed and of rate-limited logins.
+    async fn stop(self) -> Result<[u64; 2], GrpcError> {
         for client in self.clients {
-            // A task that has finished has failed. The others wait for a reply that is no longer
-            // needed.
+            // Clients loop forever, so a finished task must have failed. The others are waiting for
+            // a response that is no longer needed.
             if client.is_finished() {
-                client.await.map_err(|e| GrpcError::Malformed(e.to_string()))??;
+                client.await.map_err(|error| GrpcError::Malformed(error.to_string()))??;
             } else {
                 client.abort();
             }
@@ -242,34 +287,48 @@ impl LoginLoad {
     }
 }
 
-/// gRPC's codes `INVALID_ARGUMENT` and `RESOURCE_EXHAUSTED`.
-const INVALID: &str = "3";
-const TOO_MANY: &str = "8";
+// gRPC status codes, as they appear in the `grpc-status` header.
+const INVALID_ARGUMENT: &str = "3";
+const RESOURCE_EXHAUSTED: &str = "8";
 
-/// Returns the index of the counter for a login's result.
-fn outcome(kind: Kind, answer: Result<String, GrpcError>) -> Result<usize, GrpcError> {
-    match answer {
-        Ok(_) if kind == Kind::Correct => Ok(0),
+/// Classifies the result of a login. Fails if it is not a valid result for `kind`.
+fn classify_login(
+    kind: LoginKind,
+    result: Result<String, GrpcError>,
+) -> Result<LoginOutcome, GrpcError> {
+    match result {
+        Ok(_) if kind == LoginKind::CorrectPassword => Ok(LoginOutcome::Processed),
         Ok(_) => Err(GrpcError::Malformed("a token for a wrong password".into())),
-        Err(GrpcError::Status { code, .. }) if code == INVALID && kind != Kind::Correct => Ok(0),
-        Err(GrpcError::Status { code, .. }) if code == TOO_MANY => Ok(1),
+        Err(GrpcError::Status { code, .. })
+            if code == INVALID_ARGUMENT && kind != LoginKind::CorrectPassword =>
+        {
+            Ok(LoginOutcome::Processed)
+        }
+        Err(GrpcError::Status { code, .. }) if code == RESOURCE_EXHAUSTED => {
+            Ok(LoginOutcome::RateLimited)
+        }
         Err(error) => Err(error),
     }
 }
 
-/// Sends wrong logins one after another, alternately of an existing and an unknown user. Returns
-/// the median latencies in milliseconds.
-async fn time_wrong_logins(endpoint: &Endpoint) -> Result<(f64, f64), GrpcError> {
+/// Logs in sequentially with wrong passwords, alternating between an existing and an unknown user.
+/// Returns the median latency for each, in milliseconds.
+async fn time_failed_logins(endpoint: &Endpoint) -> Result<(f64, f64), GrpcError> {
     let connection = Connection::open(endpoint).await?;
-    let mut known = Vec::new();
-    let mut unknown = Vec::new();
-    for n in 0..TIMED_LOGINS {
-        let wrong = format!("wrong, timed {n}");
-        for (name, waits) in [("user0", &mut known), ("somebody", &mut unknown)] {
-            let begun = Instant::now();
-            outcome(Kind::Wrong, authenticate(&connection, name, &wrong).await)?;
-            waits.push(begun.elapsed().as_secs_f64() * 1e3);
+    let mut existing_user_ms = Vec::new();
+    let mut unknown_user_ms = Vec::new();
+
+    for index in 0..TIMED_LOGINS {
+        let wrong_password = format!("wrong, timed {index}");
+        for (name, latencies) in
+            [("user0", &mut existing_user_ms), ("somebody", &mut unknown_user_ms)]
+        {
+            let started_at = Instant::now();
+            let result = authenticate(&connection, name, &wrong_password).await;
+            classify_login(LoginKind::WrongPassword, result)?;
+            latencies.push(started_at.elapsed().as_secs_f64() * 1e3);
         }
     }
-    Ok((median(known.into_iter()), median(unknown.into_iter())))
+
+    Ok((median(existing_user_ms.into_iter()), median(unknown_user_ms.into_iter())))
 }

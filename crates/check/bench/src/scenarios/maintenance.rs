@@ -1,5 +1,5 @@
-//! Benchmark of maintenance: the time of a snapshot, a compaction, a defragmentation and a restore,
-//! and the latency of other clients meanwhile.
+//! Benchmarks maintenance tasks (snapshot, compaction, defragmentation and restore), measuring
+//! their duration and their effect on client latency.
 //!
 //! Puts and reads are probed in an open loop, 1,000 per second each. Short tasks are repeated until
 //! there are enough probes for a p99.9. A separate file on the same disk is probed, too, so that
@@ -13,27 +13,30 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::measure::disk_probe::DiskProbe;
-use crate::measure::figures::{Figures, ReadAndPutProbes, Span, Turns, during, seconds};
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
-use crate::measure::probe::{latency_max, quantile};
+use crate::measure::metrics::{
+    MetricsTable, ReadAndPutProbes, TimeSpan, TurnMetrics, run_timed, sleep_timed,
+};
+use crate::measure::probe::{latency_quantile, max_latency};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::servers::{Recipe, Server, remove, version};
-use crate::measure::stats::{Side, median, turns};
-use crate::scenarios::compare::Pair;
-use crate::scenarios::space::{bytes_of, compact, defragment};
+use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
+use crate::measure::stats::{Side, median, turn_order};
+use crate::scenarios::compare::ComparisonConfig;
+use crate::scenarios::space::{compact, defragment, file_size_bytes};
 
 /// Number of rounds without any maintenance.
 const BASELINE_ROUNDS: usize = 5;
-/// Duration of a quiet round, and minimum time for which a task is repeated: 20,000 probes.
+/// Duration of a baseline round, and the period for which a task is repeated: 20,000 samples.
 const ROUND_TIME: Duration = Duration::from_secs(20);
 /// Maximum number of repetitions of a task.
 const REPETITIONS_MAX: usize = 12;
-/// Updates of random keys, in per cent of the keys. The compaction removes as many revisions.
+/// Number of random updates, as a percentage of the key count. Each one creates a revision for the
+/// compaction to remove.
 const UPDATES_PERCENT: u64 = 120;
-/// Maximum ratio between the p99.9 of puts during a task and that of quiet rounds. The limit
-/// applies only if the quiet rounds differ by less.
+/// Maximum factor by which a task may raise the p99.9 put latency above the baseline. If the
+/// baseline rounds differ from each other by a larger factor, that factor is the limit instead.
 const P999_RATIO_MAX: f64 = 1.2;
 /// Pause between two repetitions.
 const REPETITION_PAUSE: Duration = Duration::from_secs(1);
@@ -45,307 +48,365 @@ const PAUSE_AFTER_FILL: Duration = Duration::from_secs(10);
 /// Names of the maintenance tasks.
 const TASKS: [&str; 4] = ["save", "defragment", "compaction", "restore"];
 
-/// Selected tasks, and the number of quiet rounds before them.
-pub(crate) struct Selection {
+/// The tasks to run, and the number of baseline rounds that precede them.
+pub(crate) struct TaskSelection {
     names: Vec<&'static str>,
     baseline_rounds: usize,
 }
 
-impl Selection {
-    /// Parses the selection; `None` selects all tasks. With a selection there is one quiet round,
-    /// because such runs search for causes.
-    pub(crate) fn read(names: Option<&str>) -> anyhow::Result<Selection> {
+impl TaskSelection {
+    /// Parses a comma-separated list of tasks; `None` selects all. An explicit list gets only one
+    /// baseline round, because such runs are used for diagnosis.
+    pub(crate) fn parse(names: Option<&str>) -> anyhow::Result<TaskSelection> {
         let Some(names) = names else {
-            return Ok(Selection { names: TASKS.to_vec(), baseline_rounds: BASELINE_ROUNDS });
+            return Ok(TaskSelection { names: TASKS.to_vec(), baseline_rounds: BASELINE_ROUNDS });
         };
-        let known = |name: &str| {
-            let known = TASKS.iter().find(|known| **known == name).copied();
-            known.with_context(|| format!("--only: {name:?} is none of {}", TASKS.join(", ")))
+
+        let parse_task = |name: &str| {
+            TASKS
+                .into_iter()
+                .find(|task| *task == name)
+                .with_context(|| format!("--only: {name:?} is none of {}", TASKS.join(", ")))
         };
-        let names: Vec<_> = names.split(',').map(known).collect::<Result<_, _>>()?;
+        let names: Vec<_> = names.split(',').map(parse_task).collect::<Result<_, _>>()?;
+
         if names.contains(&"restore") && !names.contains(&"save") {
             bail!("--only: restore needs the snapshot of save");
         }
-        Ok(Selection { names, baseline_rounds: 1 })
+        Ok(TaskSelection { names, baseline_rounds: 1 })
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn includes(&self, name: &str) -> bool {
         self.names.contains(&name)
     }
 }
 
-/// Runs both servers in turns and prints the table. With `alone`, only ours runs, once.
-pub(crate) async fn maintenance(
-    pair: &Pair,
-    chosen: &Selection,
-    alone: bool,
+/// Runs the benchmark on both sides and prints the table. With `--alone`, only Mainstay runs, once.
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    selection: &TaskSelection,
 ) -> anyhow::Result<()> {
-    let mut all = Turns::default();
-    let order = if alone { vec![Side::Ours] } else { turns(pair.rounds) };
-    for (turn, side) in order.into_iter().enumerate() {
+    let mut table = MetricsTable::default();
+    let sides =
+        if config.skips_reference { vec![Side::Mainstay] } else { turn_order(config.rounds) };
+    for (turn, side) in sides.into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
             side.name(),
             process::load_average()
         ));
-        all.add_turn(side, one_turn(&pair.recipe(side, None), pair, chosen).await?);
+        table.add_turn(side, run_turn(&config.server_spec(side, None), config, selection).await?);
     }
-    if alone {
+    if config.skips_reference {
         return Ok(());
     }
-    print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
+    print_line(&format!(
+        "\nours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
+    ));
     print_line(&format!(
         "{} keys of {} B and {} updates of random ones; puts and reads beside it, 1,000 per second \
          each, open loop, {BASELINE_ROUNDS} quiet rounds of {} s. Saved and restored by the \
          tools beside each server. Medians of {} turns.\n",
-        pair.keys,
-        pair.value_bytes,
-        pair.keys * UPDATES_PERCENT / 100,
+        config.key_count,
+        config.value_bytes,
+        config.key_count * UPDATES_PERCENT / 100,
         ROUND_TIME.as_secs(),
-        pair.rounds
+        config.rounds
     ));
-    all.print();
+    table.print();
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, pair: &Pair, chosen: &Selection) -> anyhow::Result<Figures> {
-    remove(&recipe.data_dir)?;
-    let mut figures = Figures::default();
-    probe_disk_alone(&recipe.data_dir, &mut figures).await.context("a bare file")?;
-    let (mut server, _) = Server::start(recipe).await?;
-    let snapshot = recipe.data_dir.with_extension("snapshot");
-    let shown = measure(&server, recipe, pair, &snapshot, chosen, &mut figures).await;
-    server.check()?;
-    shown.with_context(|| recipe.name.to_string())?;
+async fn run_turn(
+    spec: &ServerSpec<'_>,
+    config: &ComparisonConfig,
+    selection: &TaskSelection,
+) -> anyhow::Result<TurnMetrics> {
+    remove_data_dir(&spec.data_dir)?;
+    let mut metrics = TurnMetrics::default();
+    probe_idle_disk(&spec.data_dir, &mut metrics).await.context("a bare file")?;
+
+    let (mut server, _) = ServerProcess::start(spec).await?;
+    let snapshot_path = spec.data_dir.with_extension("snapshot");
+    let result =
+        collect_metrics(&server, spec, config, &snapshot_path, selection, &mut metrics).await;
+    server.ensure_running()?;
+    result.with_context(|| spec.name.to_string())?;
+
     server.kill();
-    remove(&recipe.data_dir)?;
-    if chosen.has("restore") {
-        restore(recipe, &snapshot, &mut figures).await?;
+    remove_data_dir(&spec.data_dir)?;
+
+    if selection.includes("restore") {
+        measure_restore(spec, &snapshot_path, &mut metrics).await?;
     }
-    if chosen.has("save") {
-        std::fs::remove_file(&snapshot).with_context(|| snapshot.display().to_string())?;
+    if selection.includes("save") {
+        std::fs::remove_file(&snapshot_path)
+            .with_context(|| snapshot_path.display().to_string())?;
     }
-    Ok(figures)
+    Ok(metrics)
 }
 
 /// Probes the disk without a server. No server can be faster than the disk.
-async fn probe_disk_alone(directory: &Path, figures: &mut Figures) -> std::io::Result<()> {
+async fn probe_idle_disk(directory: &Path, metrics: &mut TurnMetrics) -> std::io::Result<()> {
     let disk_probe = DiskProbe::start(directory)?;
-    let whole = during(tokio::time::sleep(DISK_PROBE_TIME)).await.1;
-    add_disk_probe(figures, 0, "no server", &disk_probe.stop()?, whole);
+    let total_span = sleep_timed(DISK_PROBE_TIME).await;
+    add_max_disk_latency(metrics, 0, "no server", &disk_probe.stop()?, total_span);
     Ok(())
 }
 
-async fn restore(
-    recipe: &Recipe<'_>,
-    snapshot: &Path,
-    figures: &mut Figures,
+async fn measure_restore(
+    spec: &ServerSpec<'_>,
+    snapshot_path: &Path,
+    metrics: &mut TurnMetrics,
 ) -> anyhow::Result<()> {
-    // etcdctl has no restore from 3.6 on.
-    let ctl = recipe.binary.with_file_name("etcdutl");
-    let restored = recipe.data_dir.with_extension("restored");
-    remove(&restored)?;
-    let data_dir = format!("--data-dir={}", restored.display());
-    let words = ["snapshot", "restore", &snapshot.display().to_string(), &data_dir];
-    let (done, span) = during(run_ctl(&ctl, &words)).await;
-    done?;
-    figures.add(80, "restore, s", seconds(span));
-    remove(&restored)
+    // Since etcd 3.6, only etcdutl can restore snapshots.
+    let etcdutl = spec.binary.with_file_name("etcdutl");
+    let restore_dir = spec.data_dir.with_extension("restored");
+    remove_data_dir(&restore_dir)?;
+
+    let data_dir_flag = format!("--data-dir={}", restore_dir.display());
+    let args = ["snapshot", "restore", &snapshot_path.display().to_string(), &data_dir_flag];
+    let (result, span) = run_timed(run_cli_tool(&etcdutl, &args)).await;
+    result?;
+
+    metrics.add(80, "restore, s", span.seconds());
+    remove_data_dir(&restore_dir)
 }
 
-async fn measure(
-    server: &Server,
-    recipe: &Recipe<'_>,
-    pair: &Pair,
-    snapshot: &Path,
-    chosen: &Selection,
-    figures: &mut Figures,
+async fn collect_metrics(
+    server: &ServerProcess,
+    spec: &ServerSpec<'_>,
+    config: &ComparisonConfig,
+    snapshot_path: &Path,
+    selection: &TaskSelection,
+    metrics: &mut TurnMetrics,
 ) -> Result<(), GrpcError> {
-    let keys = pair.keys;
-    let value_bytes = pair.value_bytes;
-    let once = Fill { keys, among: None, value_bytes, batch: 20, clients: 8, connections: 4 };
-    fill(&server.endpoint, once).await?;
-    let updates = Fill { keys: keys * UPDATES_PERCENT / 100, among: Some(keys), ..once };
-    fill(&server.endpoint, updates).await?;
+    let key_count = config.key_count;
+    let value_bytes = config.value_bytes;
+    let initial_fill = FillPlan {
+        key_count,
+        random_key_bound: None,
+        value_bytes,
+        batch_size: 20,
+        clients: 8,
+        connections: 4,
+    };
+    fill_keys(&server.endpoint, initial_fill).await?;
+    let random_updates = FillPlan {
+        key_count: key_count * UPDATES_PERCENT / 100,
+        random_key_bound: Some(key_count),
+        ..initial_fill
+    };
+    fill_keys(&server.endpoint, random_updates).await?;
     tokio::time::sleep(PAUSE_AFTER_FILL).await;
-    let quiet = run_baseline_rounds(server, &recipe.data_dir, chosen.baseline_rounds).await?;
-    figures.add(1, "quiet: p99.9 of puts, ms", quiet.p999);
-    figures.add(2, "quiet: largest ratio of two rounds", quiet.worst_ratio);
-    figures.add(2, "quiet: longest put, ms", quiet.longest);
-    figures.add(2, "quiet: longest write of a bare file, ms", quiet.disk_probe);
-    figures.add(
+
+    let baseline = run_baseline_rounds(server, &spec.data_dir, selection.baseline_rounds).await?;
+    metrics.add(1, "quiet: p99.9 of puts, ms", baseline.put_p999_ms);
+    metrics.add(2, "quiet: largest ratio of two rounds", baseline.max_round_ratio);
+    metrics.add(2, "quiet: longest put, ms", baseline.max_put_ms);
+    metrics.add(2, "quiet: longest write of a bare file, ms", baseline.max_disk_write_ms);
+    metrics.add(
         3,
         "p99.9 of puts that is borne, ms",
-        quiet.p999 * quiet.worst_ratio.max(P999_RATIO_MAX),
+        baseline.put_p999_ms * baseline.max_round_ratio.max(P999_RATIO_MAX),
     );
-    figures.add(4, "RSS, MB", process::read(server.pid()).rss as f64 / MB);
+    metrics.add(4, "RSS, MB", process::read_stats(server.pid()).rss as f64 / MB);
 
-    let file = recipe.data_dir.join("member/snap/db");
+    let db_path = spec.data_dir.join("member/snap/db");
     let connection = Connection::open(&server.endpoint).await?;
-    figures.add(10, "file, MB", bytes_of(&file) / MB);
-    let on = (server, recipe.data_dir.as_path());
-    let ctl = recipe.binary.with_file_name("etcdctl");
-    let endpoint = format!("--endpoints={}", server.endpoint.address);
-    if chosen.has("save") {
-        let mut saved = Vec::new();
-        let save = async || {
-            let path = snapshot.with_extension(format!("snapshot{}", saved.len()));
-            let words = ["snapshot", "save", &path.display().to_string(), &endpoint];
-            saved.push(path);
-            run_ctl(&ctl, &words).await.map_err(|e| GrpcError::Malformed(format!("{e:#}")))
+    metrics.add(10, "file, MB", file_size_bytes(&db_path) / MB);
+    let data_dir = &spec.data_dir;
+    let etcdctl = spec.binary.with_file_name("etcdctl");
+    let endpoints_flag = format!("--endpoints={}", server.endpoint.address);
+
+    if selection.includes("save") {
+        let mut saved_paths = Vec::new();
+        let save_snapshot = async || {
+            let path = snapshot_path.with_extension(format!("snapshot{}", saved_paths.len()));
+            let args = ["snapshot", "save", &path.display().to_string(), &endpoints_flag];
+            saved_paths.push(path);
+            run_cli_tool(&etcdctl, &args)
+                .await
+                .map_err(|error| GrpcError::Malformed(format!("{error:#}")))
         };
-        repeat_task(on, 20, "save", save, figures).await?;
-        keep_last_snapshot(&saved, snapshot).map_err(|e| GrpcError::Malformed(format!("{e:#}")))?;
+        repeat_task(server, data_dir, 20, "save", save_snapshot, metrics).await?;
+        keep_last_snapshot(&saved_paths, snapshot_path)
+            .map_err(|error| GrpcError::Malformed(format!("{error:#}")))?;
         tokio::time::sleep(PAUSE_AFTER_FILL).await;
     }
-    let defragmenting = async || defragment(&connection).await;
-    if chosen.has("defragment") {
-        repeat_task(on, 30, "defragment", defragmenting, figures).await?;
+
+    let run_defragment = async || defragment(&connection).await;
+    if selection.includes("defragment") {
+        repeat_task(server, data_dir, 30, "defragment", run_defragment, metrics).await?;
     }
-    if chosen.has("compaction") {
-        compaction(server, &connection, (&recipe.data_dir, quiet.written), figures).await?;
-        figures.add(50, "file after it, MB", bytes_of(&file) / MB);
+    if selection.includes("compaction") {
+        measure_compaction(server, &connection, data_dir, baseline.write_rate, metrics).await?;
+        metrics.add(50, "file after it, MB", file_size_bytes(&db_path) / MB);
     }
-    if chosen.has("defragment") {
-        repeat_task(on, 60, "defragment again", defragmenting, figures).await?;
-        figures.add(70, "file after that, MB", bytes_of(&file) / MB);
+    if selection.includes("defragment") {
+        repeat_task(server, data_dir, 60, "defragment again", run_defragment, metrics).await?;
+        metrics.add(70, "file after that, MB", file_size_bytes(&db_path) / MB);
     }
     Ok(())
 }
 
-/// Measures a compaction. The probes write `quiet` bytes per second, which are subtracted from the
-/// bytes written.
-async fn compaction(
-    server: &Server,
+/// Measures a compaction. The probes themselves write `baseline_write_rate` bytes per second, which
+/// are subtracted from the reported disk writes.
+async fn measure_compaction(
+    server: &ServerProcess,
     connection: &Connection,
-    (directory, quiet): (&Path, f64),
-    figures: &mut Figures,
+    directory: &Path,
+    baseline_write_rate: f64,
+    metrics: &mut TurnMetrics,
 ) -> Result<(), GrpcError> {
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let disk_probe = DiskProbe::start(directory)?;
-    let before = process::disk_bytes_written(directory);
-    let (compacted, span) = during(compact(&server.endpoint, connection)).await;
-    compacted?;
-    let written = (process::disk_bytes_written(directory) - before) as f64 - quiet * seconds(span);
+    let initial_disk_bytes = process::disk_bytes_written(directory);
+    let net_bytes_written = |elapsed_seconds: f64| {
+        let total_bytes = process::disk_bytes_written(directory) - initial_disk_bytes;
+        total_bytes as f64 - baseline_write_rate * elapsed_seconds
+    };
+
+    let (result, span) = run_timed(compact(&server.endpoint, connection)).await;
+    result?;
+    let written_bytes = net_bytes_written(span.seconds());
+
     // The space that the compaction frees is reused or released in the following seconds.
     tokio::time::sleep(ROUND_TIME).await;
-    let whole = (process::disk_bytes_written(directory) - before) as f64;
-    let whole = whole - quiet * (seconds(span) + ROUND_TIME.as_secs_f64());
-    let seen = probes.stop().await?;
-    let disk_probe = disk_probe.stop()?;
-    figures.add(40, "compaction, s", seconds(span));
-    figures.add(41, "compaction: written meanwhile, MB", written / MB);
-    figures.add(42, "compaction: written until 20 s later, MB", whole / MB);
-    let name = "compaction and 20 s after";
-    let whole = (span.0, Instant::now());
-    figures.add_latencies(43, name, &seen, whole);
-    add_disk_probe(figures, 47, name, &disk_probe, whole);
+    let total_written_bytes = net_bytes_written(span.seconds() + ROUND_TIME.as_secs_f64());
+
+    let samples = probes.stop().await?;
+    let disk_samples = disk_probe.stop()?;
+    metrics.add(40, "compaction, s", span.seconds());
+    metrics.add(41, "compaction: written meanwhile, MB", written_bytes / MB);
+    metrics.add(42, "compaction: written until 20 s later, MB", total_written_bytes / MB);
+
+    let phase = "compaction and 20 s after";
+    let total_span = TimeSpan::since(span.start);
+    metrics.add_latencies(43, phase, &samples, total_span);
+    add_max_disk_latency(metrics, 47, phase, &disk_samples, total_span);
     Ok(())
 }
 
 /// Results of the rounds without maintenance.
-struct Baseline {
-    /// Median p99.9 of puts, in ms.
-    p999: f64,
-    /// Ratio of the largest p99.9 of a round to the smallest.
-    worst_ratio: f64,
-    /// Longest put, in ms. No task can be expected to cause less.
-    longest: f64,
-    /// Longest synced write of the disk probe, in ms.
-    disk_probe: f64,
+struct BaselineStats {
+    /// The median over all rounds of the p99.9 put latency.
+    put_p999_ms: f64,
+    /// The highest p99.9 of any round divided by the lowest.
+    max_round_ratio: f64,
+    /// The highest put latency. Puts cannot be expected to do better during a task.
+    max_put_ms: f64,
+    /// The slowest synced write of the disk probe.
+    max_disk_write_ms: f64,
     /// Bytes written to the disk per second.
-    written: f64,
+    write_rate: f64,
 }
 
 async fn run_baseline_rounds(
-    server: &Server,
+    server: &ServerProcess,
     directory: &Path,
     rounds: usize,
-) -> Result<Baseline, GrpcError> {
-    let mut found = Vec::new();
-    let mut waited = 0.0_f64;
-    let before = process::disk_bytes_written(directory);
-    let begun = Instant::now();
+) -> Result<BaselineStats, GrpcError> {
+    let mut p999_by_round = Vec::new();
+    let mut max_put_ms = 0.0_f64;
+    let initial_disk_bytes = process::disk_bytes_written(directory);
+    let started_at = Instant::now();
     let disk_probe = DiskProbe::start(directory)?;
+
     for _ in 0..rounds {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
-        let span = during(tokio::time::sleep(ROUND_TIME)).await.1;
-        let [_, puts] = probes.stop().await?;
-        found.push(quantile(&puts, span, 0.999).as_secs_f64() * 1e3);
-        waited = waited.max(latency_max(&puts, span).as_secs_f64() * 1e3);
+        let span = sleep_timed(ROUND_TIME).await;
+        let put_samples = probes.stop().await?.puts;
+        p999_by_round.push(latency_quantile(&put_samples, span, 0.999).as_secs_f64() * 1e3);
+        max_put_ms = max_put_ms.max(max_latency(&put_samples, span).as_secs_f64() * 1e3);
     }
-    let written = (process::disk_bytes_written(directory) - before) as f64;
-    let disk_probe = latency_max(&disk_probe.stop()?, (begun, Instant::now()));
-    let largest = found.iter().copied().fold(f64::MIN, f64::max);
-    let smallest = found.iter().copied().fold(f64::MAX, f64::min);
-    Ok(Baseline {
-        p999: median(found.iter().copied()),
-        worst_ratio: largest / smallest,
-        longest: waited,
-        disk_probe: disk_probe.as_secs_f64() * 1e3,
-        written: written / begun.elapsed().as_secs_f64(),
+
+    let written_bytes = (process::disk_bytes_written(directory) - initial_disk_bytes) as f64;
+    let disk_samples = disk_probe.stop()?;
+    let max_disk_write = max_latency(&disk_samples, TimeSpan::since(started_at));
+    let max_p999 = p999_by_round.iter().copied().fold(f64::MIN, f64::max);
+    let min_p999 = p999_by_round.iter().copied().fold(f64::MAX, f64::min);
+
+    Ok(BaselineStats {
+        put_p999_ms: median(p999_by_round.iter().copied()),
+        max_round_ratio: max_p999 / min_p999,
+        max_put_ms,
+        max_disk_write_ms: max_disk_write.as_secs_f64() * 1e3,
+        write_rate: written_bytes / started_at.elapsed().as_secs_f64(),
     })
 }
 
-/// Renames the last file to `as_one`, and removes the others. Must not run during a measurement: a
-/// file system that frees gigabytes delays all logs on it.
-fn keep_last_snapshot(saved: &[PathBuf], as_one: &Path) -> anyhow::Result<()> {
-    let failed = |path: &Path, e: std::io::Error| anyhow!("{}: {e}", path.display());
-    let Some((last, others)) = saved.split_last() else { return Ok(()) };
-    for other in others {
-        std::fs::remove_file(other).map_err(|e| failed(other, e))?;
+/// Moves the last snapshot to `destination` and deletes the others. This must not run during a
+/// measurement, because freeing gigabytes delays WAL syncs on the same file system.
+fn keep_last_snapshot(saved_paths: &[PathBuf], destination: &Path) -> anyhow::Result<()> {
+    let file_error = |path: &Path, error: std::io::Error| anyhow!("{}: {error}", path.display());
+    let Some((last_path, older_paths)) = saved_paths.split_last() else { return Ok(()) };
+    for path in older_paths {
+        std::fs::remove_file(path).map_err(|error| file_error(path, error))?;
     }
-    std::fs::rename(last, as_one).map_err(|e| failed(last, e))
+    std::fs::rename(last_path, destination).map_err(|error| file_error(last_path, error))
 }
 
-/// Repeats a task until there are enough probes. Records the task's duration and the latency of the
-/// probes.
+/// Repeats a task until the probes have enough samples. Records the task's median duration and the
+/// probe latencies.
 async fn repeat_task(
-    (server, directory): (&Server, &Path),
+    server: &ServerProcess,
+    directory: &Path,
     position: u8,
     name: &str,
-    mut work: impl AsyncFnMut() -> Result<(), GrpcError>,
-    figures: &mut Figures,
+    mut run_task: impl AsyncFnMut() -> Result<(), GrpcError>,
+    metrics: &mut TurnMetrics,
 ) -> Result<(), GrpcError> {
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let disk_probe = DiskProbe::start(directory)?;
-    let begun = Instant::now();
-    let mut spans: Vec<Span> = Vec::new();
-    while begun.elapsed() < ROUND_TIME && spans.len() < REPETITIONS_MAX {
-        let (done, span) = during(work()).await;
-        done?;
+
+    let started_at = Instant::now();
+    let mut spans: Vec<TimeSpan> = Vec::new();
+    while started_at.elapsed() < ROUND_TIME && spans.len() < REPETITIONS_MAX {
+        let (result, span) = run_timed(run_task()).await;
+        result?;
         spans.push(span);
         // Delayed probes must finish before the next repetition.
         tokio::time::sleep(REPETITION_PAUSE).await;
     }
-    let whole = (begun, Instant::now());
-    let seen = probes.stop().await?;
-    let disk_probe = disk_probe.stop()?;
-    figures.add(position, format!("{name}, s"), median(spans.iter().map(|span| seconds(*span))));
-    figures.add_latencies(position + 1, name, &seen, whole);
-    add_disk_probe(figures, position + 5, name, &disk_probe, whole);
+
+    let total_span = TimeSpan::since(started_at);
+    let samples = probes.stop().await?;
+    let disk_samples = disk_probe.stop()?;
+
+    metrics.add(position, format!("{name}, s"), median(spans.iter().map(|span| span.seconds())));
+    metrics.add_latencies(position + 1, name, &samples, total_span);
+    add_max_disk_latency(metrics, position + 5, name, &disk_samples, total_span);
     Ok(())
 }
 
 /// Records the longest write of the disk probe in `span`.
-fn add_disk_probe(
-    figures: &mut Figures,
+fn add_max_disk_latency(
+    metrics: &mut TurnMetrics,
     position: u8,
-    when: &str,
-    disk_probe: &[Span],
-    span: Span,
+    phase: &str,
+    disk_samples: &[TimeSpan],
+    span: TimeSpan,
 ) {
-    let longest = latency_max(disk_probe, span).as_secs_f64() * 1e3;
-    figures.add(position, format!("{when}: longest write of a bare file, ms"), longest);
+    let max_write_ms = max_latency(disk_samples, span).as_secs_f64() * 1e3;
+    metrics.add(position, format!("{phase}: longest write of a bare file, ms"), max_write_ms);
 }
 
-/// Runs etcdctl or etcdutl.
-pub(crate) async fn run_ctl(ctl: &Path, words: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new(ctl).args(words).env("ETCDCTL_API", "3").output().await;
-    let output = output.with_context(|| ctl.display().to_string())?;
+/// Runs etcdctl or etcdutl. If it fails, the error includes its stderr.
+pub(crate) async fn run_cli_tool(binary: &Path, args: &[&str]) -> anyhow::Result<()> {
+    let output = Command::new(binary)
+        .args(args)
+        .env("ETCDCTL_API", "3")
+        .output()
+        .await
+        .with_context(|| binary.display().to_string())?;
+
     if output.status.success() {
         return Ok(());
     }
-    Err(anyhow!("{} {}: {}", ctl.display(), words[1], String::from_utf8_lossy(&output.stderr)))
+    Err(anyhow!("{} {}: {}", binary.display(), args[1], String::from_utf8_lossy(&output.stderr)))
 }

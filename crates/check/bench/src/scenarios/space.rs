@@ -1,5 +1,5 @@
-//! Benchmark of disk space: the bytes that a compaction writes, the time until deleted space is
-//! free on the disk, and the latency of clients during a defragmentation.
+//! Benchmarks disk space reclamation: the bytes that a compaction writes, how soon the database
+//! file shrinks, and client latency during a defragmentation.
 //!
 //! Puts and reads are probed in an open loop, 1,000 per second each.
 
@@ -10,162 +10,214 @@ use anyhow::Context as _;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use crate::measure::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
-use crate::measure::fill::{Fill, fill};
+use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::measure::loads::{key, revision};
+use crate::measure::loads::{fetch_revision, numbered_key};
+use crate::measure::metrics::{
+    MetricsTable, ReadAndPutProbes, TimeSpan, TurnMetrics, run_timed, sleep_timed,
+};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::servers::{Recipe, Server, remove, version};
-use crate::measure::stats::turns;
-use crate::scenarios::compare::Pair;
+use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
+use crate::measure::stats::turn_order;
+use crate::scenarios::compare::ComparisonConfig;
 
-/// One key in this many is kept.
-const KEPT_ONE_IN: u64 = 10;
-/// Ranges deleted in one transaction.
-const DELETES: usize = 100;
-/// Duration of the observation after the deletion.
+/// Only keys whose number is a multiple of this survive the deletion.
+const RETAINED_KEY_STRIDE: u64 = 10;
+/// Number of key ranges that one transaction deletes.
+const DELETES_PER_TXN: usize = 100;
+/// How long the file size is observed after the compaction.
 const OBSERVATION_TIME: Duration = Duration::from_secs(60);
-/// Duration of the probes before the first measurement.
+/// How long the latency of the undisturbed server is measured.
 const BASELINE_TIME: Duration = Duration::from_secs(20);
 /// Interval at which the file's size is read.
 const FILE_SIZE_INTERVAL: Duration = Duration::from_millis(250);
-/// Ratio of file size to space in use below which the file counts as small.
-const COMPACT_RATIO_MAX: f64 = 1.25;
+/// The file counts as shrunk once its size is at most this multiple of the space in use.
+const SHRUNK_FILE_RATIO_MAX: f64 = 1.25;
 
-/// Runs both servers in turns and prints the table.
-pub(crate) async fn space(pair: &Pair) -> anyhow::Result<()> {
-    let mut all = Turns::default();
-    for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
+/// Runs the benchmark on both sides and prints the table.
+pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
+    let mut table = MetricsTable::default();
+    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
             side.name(),
             process::load_average()
         ));
-        all.add_turn(side, one_turn(&pair.recipe(side, None), pair).await?);
+        table.add_turn(side, run_turn(&config.server_spec(side, None), config).await?);
     }
-    print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
+
+    print_line(&format!(
+        "\nours: {}; theirs: {}",
+        binary_version(&config.mainstay_binary)?,
+        binary_version(&config.reference_binary)?
+    ));
     print_line(&format!(
         "{} keys of {} B, nine of ten deleted and compacted; puts and reads beside it, 1,000 a \
          second each, open loop. Medians of {} turns.\n",
-        pair.keys, pair.value_bytes, pair.rounds
+        config.key_count, config.value_bytes, config.rounds
     ));
-    all.print();
+    table.print();
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, pair: &Pair) -> anyhow::Result<Figures> {
-    remove(&recipe.data_dir)?;
-    let (mut server, _) = Server::start(recipe).await?;
-    let mut figures = Figures::default();
-    let shown = measure(&server, recipe, pair, &mut figures).await;
-    server.check()?;
-    shown.with_context(|| recipe.name.to_string())?;
+async fn run_turn(spec: &ServerSpec<'_>, config: &ComparisonConfig) -> anyhow::Result<TurnMetrics> {
+    remove_data_dir(&spec.data_dir)?;
+    let (mut server, _) = ServerProcess::start(spec).await?;
+
+    let mut metrics = TurnMetrics::default();
+    let result = collect_metrics(&server, spec, config, &mut metrics).await;
+    server.ensure_running()?;
+    result.with_context(|| spec.name.to_string())?;
+
     server.kill();
-    remove(&recipe.data_dir)?;
-    Ok(figures)
+    remove_data_dir(&spec.data_dir)?;
+    Ok(metrics)
 }
 
-async fn measure(
-    server: &Server,
-    recipe: &Recipe<'_>,
-    pair: &Pair,
-    figures: &mut Figures,
+async fn collect_metrics(
+    server: &ServerProcess,
+    spec: &ServerSpec<'_>,
+    config: &ComparisonConfig,
+    metrics: &mut TurnMetrics,
 ) -> Result<(), GrpcError> {
-    let file = recipe.data_dir.join("member/snap/db");
+    let db_path = spec.data_dir.join("member/snap/db");
     let connection = Connection::open(&server.endpoint).await?;
-    delete_most(&server.endpoint, &connection, pair).await?;
+    fill_and_delete_most_keys(&server.endpoint, &connection, config).await?;
+
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
-    let quiet = during(tokio::time::sleep(BASELINE_TIME)).await.1;
-    figures.add(10, "file before, MB", bytes_of(&file) / MB);
-    let before = process::read(server.pid()).written;
-    let (compacted, compaction) = during(compact(&server.endpoint, &connection)).await;
-    compacted?;
-    let after = process::read(server.pid()).written;
-    figures.add(20, "compaction, s", seconds(compaction));
-    figures.add(21, "written while compacting, MB", (after - before) as f64 / MB);
-    let (small, shrinking) = during(observe_file(&connection, &file, compaction.1)).await;
-    figures.add(30, "file is at most 1.25 of what is in use after, s", small?);
-    let status = status(&connection).await?;
-    let written = process::read(server.pid()).written - after;
-    figures.add(31, "file after 60 s, MB", bytes_of(&file) / MB);
-    figures.add(32, "in use after 60 s, MB", status.db_size_in_use as f64 / MB);
-    figures.add(33, "written in these 60 s, MB", written as f64 / MB);
-    let seen = probes.stop().await?;
-    for (position, name, span) in
-        [(40, "before", quiet), (50, "compacting", compaction), (60, "60 s after", shrinking)]
-    {
-        figures.add_latencies(position, name, &seen, span);
+    let baseline_span = sleep_timed(BASELINE_TIME).await;
+    metrics.add(10, "file before, MB", file_size_bytes(&db_path) / MB);
+
+    let bytes_written_before = process::read_stats(server.pid()).written_bytes;
+    let (compaction_result, compaction_span) =
+        run_timed(compact(&server.endpoint, &connection)).await;
+    compaction_result?;
+    let bytes_written_after = process::read_stats(server.pid()).written_bytes;
+    metrics.add(20, "compaction, s", compaction_span.seconds());
+    metrics.add(
+        21,
+        "written while compacting, MB",
+        (bytes_written_after - bytes_written_before) as f64 / MB,
+    );
+
+    let (shrink_result, shrink_span) =
+        run_timed(measure_time_to_shrink(&connection, &db_path, compaction_span.end)).await;
+    metrics.add(30, "file is at most 1.25 of what is in use after, s", shrink_result?);
+    let status = fetch_status(&connection).await?;
+    let written_bytes = process::read_stats(server.pid()).written_bytes - bytes_written_after;
+    metrics.add(31, "file after 60 s, MB", file_size_bytes(&db_path) / MB);
+    metrics.add(32, "in use after 60 s, MB", status.db_size_in_use as f64 / MB);
+    metrics.add(33, "written in these 60 s, MB", written_bytes as f64 / MB);
+
+    let samples = probes.stop().await?;
+    for (position, phase, defragment_span) in [
+        (40, "before", baseline_span),
+        (50, "compacting", compaction_span),
+        (60, "60 s after", shrink_span),
+    ] {
+        metrics.add_latencies(position, phase, &samples, defragment_span);
     }
-    delete_most(&server.endpoint, &connection, pair).await?;
+
+    // Create free space again, so that the defragmentation has something to reclaim.
+    fill_and_delete_most_keys(&server.endpoint, &connection, config).await?;
     compact(&server.endpoint, &connection).await?;
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
-    let quiet = during(tokio::time::sleep(Duration::from_millis(500))).await.1;
-    figures.add(70, "file before defragmenting, MB", bytes_of(&file) / MB);
-    let (answer, span) = during(defragment(&connection)).await;
-    answer?;
-    figures.add(71, "defragmenting, s", seconds(span));
-    figures.add(72, "file after defragmenting, MB", bytes_of(&file) / MB);
-    figures.add_latencies(80, "defragmenting", &probes.stop().await?, (quiet.1, span.1));
+    let warm_up_span = sleep_timed(Duration::from_millis(500)).await;
+    metrics.add(70, "file before defragmenting, MB", file_size_bytes(&db_path) / MB);
+
+    let (defragment_result, defragment_span) = run_timed(defragment(&connection)).await;
+    defragment_result?;
+    metrics.add(71, "defragmenting, s", defragment_span.seconds());
+    metrics.add(72, "file after defragmenting, MB", file_size_bytes(&db_path) / MB);
+
+    let samples = probes.stop().await?;
+    let measured_span = TimeSpan { start: warm_up_span.end, end: defragment_span.end };
+    metrics.add_latencies(80, "defragmenting", &samples, measured_span);
     Ok(())
 }
 
-/// Puts every key and deletes nine of ten.
-async fn delete_most(endpoint: &Endpoint, to: &Connection, pair: &Pair) -> Result<(), GrpcError> {
-    let keys = pair.keys;
-    let value_bytes = pair.value_bytes;
-    fill(endpoint, Fill { keys, among: None, value_bytes, batch: 20, clients: 8, connections: 4 })
-        .await?;
-    let starts: Vec<u64> = (0..keys).step_by(KEPT_ONE_IN as usize).collect();
-    for starts in starts.chunks(DELETES) {
-        let range = |first: &u64| pb::DeleteRangeRequest {
-            key: key(first + 1),
-            range_end: key(first + KEPT_ONE_IN),
+/// Writes all keys, then deletes nine out of every ten.
+async fn fill_and_delete_most_keys(
+    endpoint: &Endpoint,
+    connection: &Connection,
+    config: &ComparisonConfig,
+) -> Result<(), GrpcError> {
+    let key_count = config.key_count;
+    let value_bytes = config.value_bytes;
+    let plan = FillPlan {
+        key_count,
+        random_key_bound: None,
+        value_bytes,
+        batch_size: 20,
+        clients: 8,
+        connections: 4,
+    };
+    fill_keys(endpoint, plan).await?;
+
+    let delete_keys_after = |retained_number: &u64| {
+        let request = pb::DeleteRangeRequest {
+            key: numbered_key(retained_number + 1),
+            range_end: numbered_key(retained_number + RETAINED_KEY_STRIDE),
             ..Default::default()
         };
-        let delete = |first| pb::RequestOp {
-            request: Some(pb::request_op::Request::RequestDeleteRange(range(first))),
-        };
-        let success = starts.iter().map(delete).collect();
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(request)) }
+    };
+
+    let retained_numbers: Vec<u64> = (0..key_count).step_by(RETAINED_KEY_STRIDE as usize).collect();
+    for chunk in retained_numbers.chunks(DELETES_PER_TXN) {
+        let success = chunk.iter().map(delete_keys_after).collect();
         let request = pb::TxnRequest { success, ..Default::default() };
-        let _: pb::TxnResponse = to.unary("/etcdserverpb.KV/Txn", &request).await?;
+        let _: pb::TxnResponse = connection.unary("/etcdserverpb.KV/Txn", &request).await?;
     }
     Ok(())
 }
 
-/// Compacts at the newest revision, and waits until the rows are removed.
-pub(crate) async fn compact(endpoint: &Endpoint, to: &Connection) -> Result<(), GrpcError> {
-    let revision = revision(endpoint).await?;
+/// Compacts at the current revision and waits until the old revisions are physically removed.
+pub(crate) async fn compact(endpoint: &Endpoint, connection: &Connection) -> Result<(), GrpcError> {
+    let revision = fetch_revision(endpoint).await?;
     let request = pb::CompactionRequest { revision, physical: true };
-    to.unary::<_, pb::CompactionResponse>("/etcdserverpb.KV/Compact", &request).await.map(drop)
+    connection
+        .unary::<_, pb::CompactionResponse>("/etcdserverpb.KV/Compact", &request)
+        .await
+        .map(drop)
 }
 
-/// Defragments the server's file.
-pub(crate) async fn defragment(to: &Connection) -> Result<(), GrpcError> {
+/// Defragments the server's database.
+pub(crate) async fn defragment(connection: &Connection) -> Result<(), GrpcError> {
     let path = "/etcdserverpb.Maintenance/Defragment";
-    to.unary::<_, pb::DefragmentResponse>(path, &pb::DefragmentRequest {}).await.map(drop)
+    connection.unary::<_, pb::DefragmentResponse>(path, &pb::DefragmentRequest {}).await.map(drop)
 }
 
-async fn status(to: &Connection) -> Result<pb::StatusResponse, GrpcError> {
-    to.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await
+async fn fetch_status(connection: &Connection) -> Result<pb::StatusResponse, GrpcError> {
+    connection.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await
 }
 
-/// Observes the file for a fixed time. Returns the seconds from `begun` until it was small, or
-/// infinity.
-async fn observe_file(to: &Connection, file: &Path, begun: Instant) -> Result<f64, GrpcError> {
-    let mut small = f64::INFINITY;
-    while begun.elapsed() < OBSERVATION_TIME {
+/// Observes the database file for [`OBSERVATION_TIME`]. Returns the seconds from `started_at` until
+/// it had shrunk, or infinity if it never did.
+async fn measure_time_to_shrink(
+    connection: &Connection,
+    db_path: &Path,
+    started_at: Instant,
+) -> Result<f64, GrpcError> {
+    let mut seconds_to_shrink = f64::INFINITY;
+    while started_at.elapsed() < OBSERVATION_TIME {
         tokio::time::sleep(FILE_SIZE_INTERVAL).await;
-        if small.is_infinite()
-            && bytes_of(file) <= COMPACT_RATIO_MAX * status(to).await?.db_size_in_use as f64
-        {
-            small = begun.elapsed().as_secs_f64();
+        if seconds_to_shrink.is_finite() {
+            continue;
+        }
+
+        let file_bytes = file_size_bytes(db_path);
+        let used_bytes = fetch_status(connection).await?.db_size_in_use as f64;
+        if file_bytes <= SHRUNK_FILE_RATIO_MAX * used_bytes {
+            seconds_to_shrink = started_at.elapsed().as_secs_f64();
         }
     }
-    Ok(small)
+    Ok(seconds_to_shrink)
 }
 
-pub(crate) fn bytes_of(file: &Path) -> f64 {
-    std::fs::metadata(file).map_or(0.0, |found| found.len() as f64)
+/// Returns the size of a file, or 0 if it cannot be read.
+pub(crate) fn file_size_bytes(path: &Path) -> f64 {
+    std::fs::metadata(path).map_or(0.0, |metadata| metadata.len() as f64)
 }

@@ -1,23 +1,24 @@
-//! Servers and directories for the short runs.
+//! Provides the server binary and temporary directories for the smoke tests.
 //!
-//! The interop crate has servers with more functions, but it depends on the tools and brings many
-//! clients.
+//! The interop crate has richer server fixtures, but it depends on the command-line tools and pulls
+//! in many clients.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use mainstay_testing::own_programs;
 
-/// Returns the path of our etcd, which is built first if it is not up to date.
-pub(crate) fn our_etcd() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let build = || {
-        let directory = own_programs::build_directory().expect("a running test has a path");
+/// Returns the path of Mainstay's `etcd` binary, building it first if it is out of date.
+pub(crate) fn mainstay_binary() -> PathBuf {
+    static BINARY_PATH: OnceLock<PathBuf> = OnceLock::new();
+    let build_binary = || {
+        let directory =
+            own_programs::build_directory().expect("failed to locate the build directory");
         own_programs::build(env!("CARGO"), &directory, &["etcd"], &[])
-            .expect("our own etcd builds");
+            .expect("failed to build the etcd binary");
         directory.join("etcd")
     };
-    BUILT.get_or_init(build).clone()
+    BINARY_PATH.get_or_init(build_binary).clone()
 }
 
 pub(crate) use mainstay_testing::Directory;

@@ -1,4 +1,4 @@
-//! Requests of the Kubernetes mix.
+//! Generates the requests of the Kubernetes workload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,155 +8,193 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request::{RequestDeleteRange, RequestPut};
 
-use super::objects::{Objects, Resource};
-use crate::measure::grpc_client::{Connection, GrpcError, frame};
-use crate::measure::loads::{RANGE, Requester, TXN, if_unchanged, mod_revision_after};
+use super::objects::{KubeObjects, KubeResource};
+use crate::measure::grpc_client::{Connection, GrpcError, encode_message};
+use crate::measure::loads::{
+    RANGE_PATH, Requester, TXN_PATH, mod_revision_after, txn_if_unchanged,
+};
 use crate::measure::rng::LoadRng;
 
-/// Pods in a page.
-const PAGE_PODS: i64 = 500;
-/// Length of the value of a new pod.
+/// Number of pods in one page of a list request.
+const PODS_PER_PAGE: i64 = 500;
+/// Size of a newly created pod.
 const NEW_POD_BYTES: usize = 2_500;
-/// Step through the hundred places of the mix. Each is visited, because 37 and 100 are coprime.
+/// Step size through the 100 slots of the request mix. It is coprime to 100, so it visits all.
 const STRIDE: u64 = 37;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
-    Update(Resource),
-    Get,
-    Page,
-    NewEvent,
-    CreateOrDelete,
+enum KubeAction {
+    Update(KubeResource),
+    GetPod,
+    ListPods,
+    CreateEvent,
+    CreateOrDeletePod,
 }
 
-/// Returns the action of request `number`. Any hundred requests in a row have the exact shares,
-/// because a random number of pages would be most of the noise.
-fn action(number: u64) -> Action {
-    match number * STRIDE % 100 {
-        0..45 => Action::Update(Resource::Leases),
-        45..65 => Action::Update(Resource::Pods),
-        65..70 => Action::Update(Resource::Nodes),
-        70..83 => Action::Get,
-        83 => Action::Page,
-        84..94 => Action::NewEvent,
-        _ => Action::CreateOrDelete,
+/// Returns the action for a request. Any 100 consecutive requests contain each action in its exact
+/// proportion, because a random number of expensive list requests would dominate the noise.
+fn action_for_request(request_number: u64) -> KubeAction {
+    match request_number * STRIDE % 100 {
+        0..45 => KubeAction::Update(KubeResource::Leases),
+        45..65 => KubeAction::Update(KubeResource::Pods),
+        65..70 => KubeAction::Update(KubeResource::Nodes),
+        70..83 => KubeAction::GetPod,
+        83 => KubeAction::ListPods,
+        84..94 => KubeAction::CreateEvent,
+        _ => KubeAction::CreateOrDeletePod,
     }
 }
 
-/// Client of the Kubernetes mix.
+/// A client that sends the same kinds of requests as kube-apiserver.
 pub(crate) struct KubeClient {
     connection: Connection,
-    objects: Arc<Objects>,
+    objects: Arc<KubeObjects>,
     rng: LoadRng,
-    number: u64,
-    of: u64,
+    client_index: u64,
+    client_count: u64,
     /// Mod revisions of the objects that this client has updated.
-    known: BTreeMap<(Resource, u64), i64>,
+    mod_revisions: BTreeMap<(KubeResource, u64), i64>,
     /// Key and mod revision of the pod that this client deletes next.
-    created: Option<(Bytes, i64)>,
+    pod_to_delete: Option<(Bytes, i64)>,
 }
 
 impl Requester for KubeClient {
     async fn send_request(&mut self) -> Result<(), GrpcError> {
-        match action(self.objects.requests.fetch_add(1, Ordering::Relaxed)) {
-            Action::Update(resource) => self.update(resource).await,
-            Action::Get => self.read_pods(Bytes::new(), 0).await,
-            Action::Page => self.read_pods(Resource::Pods.prefix_end(), PAGE_PODS).await,
-            Action::NewEvent => {
-                let events = Resource::Events;
-                self.create(events, events.value_bytes(), self.objects.lease).await.map(drop)
+        let request_number = self.objects.requests.fetch_add(1, Ordering::Relaxed);
+        match action_for_request(request_number) {
+            KubeAction::Update(resource) => self.update_object(resource).await,
+            KubeAction::GetPod => self.read_pods(Bytes::new(), 0).await,
+            KubeAction::ListPods => {
+                self.read_pods(KubeResource::Pods.prefix_end(), PODS_PER_PAGE).await
             }
-            Action::CreateOrDelete => self.create_or_delete().await,
+            KubeAction::CreateEvent => {
+                let value_bytes = KubeResource::Events.value_bytes();
+                self.create_object(KubeResource::Events, value_bytes, self.objects.event_lease_id)
+                    .await?;
+                Ok(())
+            }
+            KubeAction::CreateOrDeletePod => self.create_or_delete_pod().await,
         }
     }
 }
 
 impl KubeClient {
-    /// Returns client `number` of `of`.
-    pub(crate) fn new(connection: Connection, objects: Arc<Objects>, number: u64, of: u64) -> Self {
-        let rng = LoadRng::new(number + 1);
-        KubeClient { connection, objects, rng, number, of, known: BTreeMap::new(), created: None }
+    /// Creates one of `client_count` clients. `client_index` seeds its random numbers.
+    pub(crate) fn new(
+        connection: Connection,
+        objects: Arc<KubeObjects>,
+        client_index: u64,
+        client_count: u64,
+    ) -> Self {
+        let rng = LoadRng::new(client_index + 1);
+        KubeClient {
+            connection,
+            objects,
+            rng,
+            client_index,
+            client_count,
+            mod_revisions: BTreeMap::new(),
+            pod_to_delete: None,
+        }
     }
 
-    /// Updates an object. Without its revision the first transaction only reads the object.
-    async fn update(&mut self, resource: Resource) -> Result<(), GrpcError> {
-        // Clients share objects only if there are too few, or a slow server would get more conflicts.
-        let count = self.objects.count(resource);
-        let first = self.number % count;
-        let number = first + self.of * self.rng.below((count - first).div_ceil(self.of));
-        let key = resource.key(number);
+    /// Updates a random object, retrying on conflict. If its mod revision is not known yet, the
+    /// first transaction fails its comparison and only reads the object.
+    async fn update_object(&mut self, resource: KubeResource) -> Result<(), GrpcError> {
+        // Each client updates its own objects, unless there are more clients than objects. With
+        // shared objects, a slower server would be penalized with more conflicts.
+        let object_count = self.objects.count(resource);
+        let first_index = self.client_index % object_count;
+        let owned_count = (object_count - first_index).div_ceil(self.client_count);
+        let object_index = first_index + self.client_count * self.rng.below(owned_count);
+
+        let key = resource.key(object_index);
         let value = self.objects.value(&mut self.rng, resource.value_bytes());
         let put = RequestPut(pb::PutRequest { key: key.clone(), value, ..Default::default() });
+
         loop {
-            let known = self.known.get(&(resource, number)).copied().unwrap_or(0);
-            let answer = self.send(resource, if_unchanged(key.clone(), known, put.clone())).await?;
-            let revision = mod_revision_after(&answer);
-            if revision <= known {
-                return Err(GrpcError::Malformed(format!("{key:?} has no revision above {known}")));
+            let expected_revision =
+                self.mod_revisions.get(&(resource, object_index)).copied().unwrap_or(0);
+            let request = txn_if_unchanged(key.clone(), expected_revision, put.clone());
+            let response = self.send_txn(resource, request).await?;
+            let revision = mod_revision_after(&response);
+            if revision <= expected_revision {
+                return Err(GrpcError::Malformed(format!(
+                    "{key:?} has no revision above {expected_revision}"
+                )));
             }
-            self.known.insert((resource, number), revision);
-            if answer.succeeded {
+
+            self.mod_revisions.insert((resource, object_index), revision);
+            if response.succeeded {
                 return Ok(());
             }
         }
     }
 
     async fn read_pods(&mut self, range_end: Bytes, limit: i64) -> Result<(), GrpcError> {
-        let key = Resource::Pods.key(self.rng.below(self.objects.count(Resource::Pods)));
+        let key = KubeResource::Pods.key(self.rng.below(self.objects.count(KubeResource::Pods)));
         let request = pb::RangeRequest { key, range_end, limit, ..Default::default() };
-        let answer = self.connection.unary_bytes(RANGE, frame(&request)).await?;
-        if answer.len() < Resource::Pods.value_bytes() {
+        let response = self.connection.unary_bytes(RANGE_PATH, encode_message(&request)).await?;
+        if response.len() < KubeResource::Pods.value_bytes() {
             return Err(GrpcError::Malformed(format!("{:?} is missing", request.key)));
         }
         Ok(())
     }
 
-    async fn create_or_delete(&mut self) -> Result<(), GrpcError> {
-        let Some((key, known)) = self.created.take() else {
-            self.created = Some(self.create(Resource::Pods, NEW_POD_BYTES, 0).await?);
+    async fn create_or_delete_pod(&mut self) -> Result<(), GrpcError> {
+        let Some((key, mod_revision)) = self.pod_to_delete.take() else {
+            self.pod_to_delete =
+                Some(self.create_object(KubeResource::Pods, NEW_POD_BYTES, 0).await?);
             return Ok(());
         };
+
         let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-        let request = if_unchanged(key, known, RequestDeleteRange(delete));
-        revision_of_success(&self.send(Resource::Pods, request).await?).map(drop)
+        let request = txn_if_unchanged(key, mod_revision, RequestDeleteRange(delete));
+        let response = self.send_txn(KubeResource::Pods, request).await?;
+        require_success(&response)?;
+        Ok(())
     }
 
     /// Creates an object, and returns its key and mod revision.
-    async fn create(
+    async fn create_object(
         &mut self,
-        resource: Resource,
-        bytes: usize,
+        resource: KubeResource,
+        value_bytes: usize,
         lease: i64,
     ) -> Result<(Bytes, i64), GrpcError> {
         let key = self.objects.new_key(resource);
-        let value = self.objects.value(&mut self.rng, bytes);
+        let value = self.objects.value(&mut self.rng, value_bytes);
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-        let mut request = if_unchanged(key.clone(), 0, RequestPut(put));
+        let mut request = txn_if_unchanged(key.clone(), 0, RequestPut(put));
         request.failure.clear();
-        Ok((key, revision_of_success(&self.send(resource, request).await?)?))
+
+        let response = self.send_txn(resource, request).await?;
+        Ok((key, require_success(&response)?))
     }
 
     /// Sends a transaction, and counts it as a change or a conflict.
-    async fn send(
+    async fn send_txn(
         &self,
-        resource: Resource,
+        resource: KubeResource,
         request: pb::TxnRequest,
     ) -> Result<pb::TxnResponse, GrpcError> {
-        let answer: pb::TxnResponse = self.connection.unary(TXN, &request).await?;
-        let counter = match answer.succeeded {
-            true => &self.objects.changes[resource as usize],
-            false => &self.objects.conflicts,
+        let response: pb::TxnResponse = self.connection.unary(TXN_PATH, &request).await?;
+        let counter = if response.succeeded {
+            &self.objects.changes[resource as usize]
+        } else {
+            &self.objects.conflicts
         };
         counter.fetch_add(1, Ordering::Relaxed);
-        Ok(answer)
+        Ok(response)
     }
 }
 
-fn revision_of_success(answer: &pb::TxnResponse) -> Result<i64, GrpcError> {
-    match answer.succeeded {
-        true => Ok(mod_revision_after(answer)),
-        false => Err(GrpcError::Malformed("a conflict on a key of a single client".into())),
+/// Returns the revision that a transaction wrote, or an error if its comparison failed.
+fn require_success(response: &pb::TxnResponse) -> Result<i64, GrpcError> {
+    if !response.succeeded {
+        return Err(GrpcError::Malformed("a conflict on a key of a single client".into()));
     }
+    Ok(mod_revision_after(response))
 }
 
 #[cfg(test)]
@@ -164,13 +202,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_hundred_requests_have_the_exact_shares() {
-        for from in [0, 1, 4_711] {
-            let share = |wanted| (from..from + 100).filter(|n| action(*n) == wanted).count();
-            let updates = [Resource::Leases, Resource::Pods, Resource::Nodes].map(Action::Update);
-            assert_eq!(updates.map(share), [45, 20, 5]);
-            let others = [Action::Get, Action::Page, Action::NewEvent, Action::CreateOrDelete];
-            assert_eq!(others.map(share), [13, 1, 10, 6]);
+    fn request_mix_has_exact_proportions_in_any_100_consecutive_requests() {
+        for start in [0, 1, 4_711] {
+            let count_action = |expected| {
+                (start..start + 100)
+                    .filter(|number| action_for_request(*number) == expected)
+                    .count()
+            };
+            let updates = [KubeResource::Leases, KubeResource::Pods, KubeResource::Nodes]
+                .map(KubeAction::Update);
+            assert_eq!(updates.map(count_action), [45, 20, 5]);
+            let other_actions = [
+                KubeAction::GetPod,
+                KubeAction::ListPods,
+                KubeAction::CreateEvent,
+                KubeAction::CreateOrDeletePod,
+            ];
+            assert_eq!(other_actions.map(count_action), [13, 1, 10, 6]);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Objects of the Kubernetes mix, and the counters that its clients share.
+//! The objects of the Kubernetes workload, and the counters that its clients share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,50 +7,50 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
-use crate::measure::fill::{put_all, random_value};
+use crate::measure::fill::{put_in_txn, random_value};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::measure::loads::{GRANT, KUBE_PODS, PODS_PER_NODE, revision};
+use crate::measure::loads::{DEFAULT_POD_COUNT, LEASE_GRANT_PATH, PODS_PER_NODE, fetch_revision};
 use crate::measure::rng::LoadRng;
 
-/// Puts in one transaction of the fill.
+/// Number of puts per transaction while the server is being filled.
 const FILL_BATCH: usize = 64;
-/// Transactions of the fill that are in flight.
+/// Number of concurrent transactions while the server is being filled.
 const FILL_IN_FLIGHT: usize = 8;
-/// Time that members get to recover from a fill of the full size.
+/// Time that members are given to settle after being filled with the default number of pods.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time to live of the lease that all events share, in seconds.
-const EVENT_SECONDS: i64 = 3_600;
-/// Length of the random bytes from which values are cut.
-const NOISE_BYTES: usize = 64 << 10;
+const EVENT_TTL_SECONDS: i64 = 3_600;
+/// Size of the random buffer from which values are sliced.
+const RANDOM_POOL_BYTES: usize = 64 << 10;
 
-/// Kinds of objects. Each has its own prefix.
+/// A type of Kubernetes object. Each type has its own key prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Resource {
+pub(super) enum KubeResource {
     Leases,
     Nodes,
     Pods,
     Events,
 }
 
-impl Resource {
-    pub(super) const ALL: [Resource; 4] =
-        [Resource::Leases, Resource::Nodes, Resource::Pods, Resource::Events];
+impl KubeResource {
+    pub(super) const ALL: [KubeResource; 4] =
+        [KubeResource::Leases, KubeResource::Nodes, KubeResource::Pods, KubeResource::Events];
 
     fn path(self) -> &'static str {
         match self {
-            Resource::Leases => "/registry/leases",
-            Resource::Nodes => "/registry/minions",
-            Resource::Pods => "/registry/pods",
-            Resource::Events => "/registry/events",
+            KubeResource::Leases => "/registry/leases",
+            KubeResource::Nodes => "/registry/minions",
+            KubeResource::Pods => "/registry/pods",
+            KubeResource::Events => "/registry/events",
         }
     }
 
     pub(super) fn value_bytes(self) -> usize {
         match self {
-            Resource::Leases => 320,
-            Resource::Nodes => 8_000,
-            Resource::Pods => 3_000,
-            Resource::Events => 700,
+            KubeResource::Leases => 320,
+            KubeResource::Nodes => 8_000,
+            KubeResource::Pods => 3_000,
+            KubeResource::Events => 700,
         }
     }
 
@@ -67,87 +67,98 @@ impl Resource {
     }
 }
 
-/// Objects in a filled server.
+/// The objects that a server was filled with, and counters of the requests made since.
 #[derive(Default)]
-pub(crate) struct Objects {
-    pods: u64,
-    noise: Bytes,
-    /// Lease of the events.
-    pub(super) lease: i64,
-    /// Revision after the fill.
+pub(crate) struct KubeObjects {
+    pod_count: u64,
+    random_pool: Bytes,
+    /// The lease to which all Kubernetes events are attached.
+    pub(super) event_lease_id: i64,
+    /// The server's revision after it was filled.
     pub(super) revision: i64,
-    /// Keys that were made after the fill.
-    new_keys: AtomicU64,
-    /// Requests that have begun.
+    /// Number of keys created since the server was filled.
+    new_key_count: AtomicU64,
+    /// Number of requests started.
     pub(super) requests: AtomicU64,
-    /// Transactions whose comparison failed.
+    /// Number of transactions whose comparison failed.
     pub(super) conflicts: AtomicU64,
-    /// Acknowledged changes of each resource.
-    pub(super) changes: [AtomicU64; Resource::ALL.len()],
+    /// Number of acknowledged changes, indexed by [`KubeResource`].
+    pub(super) changes: [AtomicU64; KubeResource::ALL.len()],
 }
 
-impl Objects {
-    /// Fills a server with `pods` pods, their nodes, and the leases of these nodes.
-    pub(crate) async fn fill(endpoint: &Endpoint, pods: u64) -> Result<Objects, GrpcError> {
+impl KubeObjects {
+    /// Fills a server with `pod_count` pods, their nodes, and the node leases.
+    pub(crate) async fn populate(
+        endpoint: &Endpoint,
+        pod_count: u64,
+    ) -> Result<KubeObjects, GrpcError> {
         let mut rng = LoadRng::new(0);
-        let noise = random_value(&mut rng, NOISE_BYTES);
-        let objects = Objects { pods, noise, ..Default::default() };
+        let random_pool = random_value(&mut rng, RANDOM_POOL_BYTES);
+        let objects = KubeObjects { pod_count, random_pool, ..Default::default() };
+
         let mut puts = Vec::new();
-        for resource in Resource::ALL {
+        for resource in KubeResource::ALL {
             puts.extend((0..objects.count(resource)).map(|number| pb::PutRequest {
                 key: resource.key(number),
                 value: objects.value(&mut rng, resource.value_bytes()),
                 ..Default::default()
             }));
         }
+
         let connection = Connection::open(endpoint).await?;
-        let mut fillers = JoinSet::new();
-        let share = puts.len().div_ceil(FILL_IN_FLIGHT).next_multiple_of(FILL_BATCH);
-        for part in puts.chunks(share) {
+        let mut fill_tasks = JoinSet::new();
+        let puts_per_task = puts.len().div_ceil(FILL_IN_FLIGHT).next_multiple_of(FILL_BATCH);
+        for task_puts in puts.chunks(puts_per_task) {
             let connection = connection.clone();
-            let part = part.to_vec();
-            fillers.spawn(async move {
-                for batch in part.chunks(FILL_BATCH) {
-                    put_all(&connection, batch.to_vec()).await?;
+            let task_puts = task_puts.to_vec();
+            fill_tasks.spawn(async move {
+                for batch in task_puts.chunks(FILL_BATCH) {
+                    put_in_txn(&connection, batch.to_vec()).await?;
                 }
                 Ok(())
             });
         }
-        fillers.join_all().await.into_iter().collect::<Result<(), GrpcError>>()?;
-        let grant = pb::LeaseGrantRequest { ttl: EVENT_SECONDS, ..Default::default() };
-        let granted: pb::LeaseGrantResponse = connection.unary(GRANT, &grant).await?;
-        Ok(Objects { lease: granted.id, revision: revision(endpoint).await?, ..objects })
+        fill_tasks.join_all().await.into_iter().collect::<Result<(), GrpcError>>()?;
+
+        let grant = pb::LeaseGrantRequest { ttl: EVENT_TTL_SECONDS, ..Default::default() };
+        let grant_response: pb::LeaseGrantResponse =
+            connection.unary(LEASE_GRANT_PATH, &grant).await?;
+        Ok(KubeObjects {
+            event_lease_id: grant_response.id,
+            revision: fetch_revision(endpoint).await?,
+            ..objects
+        })
     }
 
-    /// Returns the minimum time between fill and measurement. A smaller fill needs less.
+    /// Returns how long to wait before measuring, which is proportional to the number of pods.
     pub(crate) fn settle_time(&self) -> Duration {
-        SETTLE_TIME.mul_f64(self.pods.min(KUBE_PODS) as f64 / KUBE_PODS as f64)
+        SETTLE_TIME.mul_f64(self.pod_count.min(DEFAULT_POD_COUNT) as f64 / DEFAULT_POD_COUNT as f64)
     }
 
-    /// Returns the transactions that were sent again, in per cent of all requests.
-    pub(crate) fn repeated_percent(&self) -> f64 {
+    /// Returns the number of retried transactions as a percentage of all requests.
+    pub(crate) fn retry_percent(&self) -> f64 {
         let requests = self.requests.load(Ordering::Relaxed).max(1);
         self.conflicts.load(Ordering::Relaxed) as f64 * 100.0 / requests as f64
     }
 
-    /// Returns the number of objects that the fill makes.
-    pub(super) fn count(&self, resource: Resource) -> u64 {
+    /// Returns the initial number of objects of this type.
+    pub(super) fn count(&self, resource: KubeResource) -> u64 {
         match resource {
-            Resource::Leases | Resource::Nodes => self.pods / PODS_PER_NODE,
-            Resource::Pods => self.pods,
-            Resource::Events => 0,
+            KubeResource::Leases | KubeResource::Nodes => self.pod_count / PODS_PER_NODE,
+            KubeResource::Pods => self.pod_count,
+            KubeResource::Events => 0,
         }
     }
 
     /// Returns a key that neither this run nor an earlier one has used.
-    pub(super) fn new_key(&self, resource: Resource) -> Bytes {
-        let number = self.new_keys.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn new_key(&self, resource: KubeResource) -> Bytes {
+        let number = self.new_key_count.fetch_add(1, Ordering::Relaxed);
         format!("{}/bench/new-{}-{number:09}", resource.path(), self.revision).into()
     }
 
     /// Returns random bytes without copying them.
-    pub(super) fn value(&self, rng: &mut LoadRng, bytes: usize) -> Bytes {
-        let from = rng.below((NOISE_BYTES - bytes) as u64) as usize;
-        self.noise.slice(from..from + bytes)
+    pub(super) fn value(&self, rng: &mut LoadRng, len: usize) -> Bytes {
+        let offset = rng.below((RANDOM_POOL_BYTES - len) as u64) as usize;
+        self.random_pool.slice(offset..offset + len)
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the statistics of a window, and of an open loop against a server that stalls.
+//! Tests the measurement window's statistics, and an open loop against a stalled server.
 
 use bytes::Bytes;
 use tokio::net::TcpListener;
@@ -6,56 +6,68 @@ use tokio::net::TcpListener;
 use super::*;
 
 #[test]
-fn counts_what_lies_in_the_window() {
-    let window = Window::new(Duration::from_secs(1), Duration::from_secs(2));
-    let at = |ms| window.begin - Duration::from_secs(1) + Duration::from_millis(ms);
-    window.count(at(0), at(900)); // warm-up
-    window.count(at(900), at(1100)); // began before: no latency, but an answer
+fn measurement_window_ignores_operations_outside_its_bounds() {
+    let window = MeasurementWindow::new(Duration::from_secs(1), Duration::from_secs(2));
+    let instant_at = |ms| window.start - Duration::from_secs(1) + Duration::from_millis(ms);
+
+    // Entirely within the warm-up: ignored.
+    window.record(instant_at(0), instant_at(900));
+    // Starts before the window: counts toward throughput, but not latency.
+    window.record(instant_at(900), instant_at(1100));
     for ms in 0..98 {
-        window.count(at(1000 + ms), at(1010 + ms));
+        window.record(instant_at(1000 + ms), instant_at(1010 + ms));
     }
-    window.count(at(2000), at(2100));
-    window.count(at(2900), at(3400)); // ended after: a latency, but no answer
-    window.count(at(3100), at(3200)); // after
-    window.fail(3, "no");
-    let shown = window.result(&Default::default());
-    assert_eq!(shown.per_second, 50.0);
-    let near = |a: f64, b: f64| (a - b).abs() <= b / 500.0;
-    assert!(near(shown.p50_ms, 10.0), "{}", shown.p50_ms);
-    assert!(near(shown.p99_ms, 100.0), "{}", shown.p99_ms);
-    assert!(near(shown.p999_ms, 500.0), "{}", shown.p999_ms);
-    assert!(near(shown.max_ms, 500.0), "{}", shown.max_ms);
-    assert_eq!((shown.errors, shown.last_error.as_str()), (3, "no"));
+    window.record(instant_at(2000), instant_at(2100));
+    // Completes after the window: counts toward latency, but not throughput.
+    window.record(instant_at(2900), instant_at(3400));
+    // Entirely after the window: ignored.
+    window.record(instant_at(3100), instant_at(3200));
+    window.record_errors(3, "no");
+
+    let result = window.summarize(&Default::default());
+    assert_eq!(result.ops_per_second, 50.0);
+    let is_close = |actual: f64, expected: f64| (actual - expected).abs() <= expected / 500.0;
+    assert!(is_close(result.p50_ms, 10.0), "{}", result.p50_ms);
+    assert!(is_close(result.p99_ms, 100.0), "{}", result.p99_ms);
+    assert!(is_close(result.p999_ms, 500.0), "{}", result.p999_ms);
+    assert!(is_close(result.max_ms, 500.0), "{}", result.max_ms);
+    assert_eq!((result.errors, result.last_error.as_str()), (3, "no"));
 }
 
 #[test]
-fn divides_cpu_by_operations() {
-    let window = Window::new(Duration::ZERO, Duration::from_secs(1));
+fn summarize_divides_cpu_time_by_operation_count() {
+    let window = MeasurementWindow::new(Duration::ZERO, Duration::from_secs(1));
     for _ in 0..10 {
-        window.count(window.begin, window.begin + Duration::from_millis(1));
+        window.record(window.start, window.start + Duration::from_millis(1));
     }
-    let mut after = Counters::default();
-    after.server.cpu_ns = 500_000;
-    after.client.cpu_ns = 20_000;
-    after.server.written = 3_000_000;
-    let shown = window.result(&[Counters::default(), after]);
-    assert_eq!((shown.cpu_us, shown.client_cpu_us, shown.written_mb), (50.0, 2.0, 3.0));
+
+    let mut end_counters = ResourceCounters::default();
+    end_counters.server.cpu_ns = 500_000;
+    end_counters.client.cpu_ns = 20_000;
+    end_counters.server.written_bytes = 3_000_000;
+
+    let result = window.summarize(&[ResourceCounters::default(), end_counters]);
+    assert_eq!((result.cpu_us, result.client_cpu_us, result.written_mb), (50.0, 2.0, 3.0));
 }
 
-/// Server that replies to every request, but not before `from`.
-async fn stalling_server(listener: TcpListener, from: Instant) {
+/// Serves gRPC requests, but holds back all responses until `stall_end`.
+async fn run_stalling_server(listener: TcpListener, stall_end: Instant) {
     while let Ok((socket, _)) = listener.accept().await {
         tokio::spawn(async move {
-            let mut connection = h2::server::handshake(socket).await.expect("a client of ours");
-            while let Some(Ok((_, mut respond))) = connection.accept().await {
+            let mut connection =
+                h2::server::handshake(socket).await.expect("the HTTP/2 handshake failed");
+            while let Some(Ok((_, mut responder))) = connection.accept().await {
                 tokio::spawn(async move {
-                    tokio::time::sleep_until(from).await;
+                    tokio::time::sleep_until(stall_end).await;
+
                     let response = http::Response::new(());
-                    let mut body = respond.send_response(response, false).expect("open");
-                    body.send_data(Bytes::from_static(&[0; 5]), false).expect("open");
+                    let mut body =
+                        responder.send_response(response, false).expect("the stream is open");
+                    body.send_data(Bytes::from_static(&[0; 5]), false).expect("the stream is open");
+
                     let mut trailers = http::HeaderMap::new();
                     trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
-                    body.send_trailers(trailers).expect("open");
+                    body.send_trailers(trailers).expect("the stream is open");
                 });
             }
         });
@@ -65,29 +77,44 @@ async fn stalling_server(listener: TcpListener, from: Instant) {
 /// A closed loop would record only one slow reply. The open loop must also count the requests that
 /// were due meanwhile, even those for which no client was idle.
 #[tokio::test]
-async fn an_open_loop_counts_from_the_intended_start() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let endpoint =
-        Endpoint { address: listener.local_addr().expect("bound").to_string(), tls: None };
-    let window = Window::new(Duration::ZERO, Duration::from_millis(500));
-    let stalled = Duration::from_millis(400);
-    tokio::spawn(stalling_server(listener, window.begin + stalled));
-    let plan = Plan {
-        row: Row { kind: Kind::Put, loop_: Loop::Open(2000.0) },
-        space: Space { keys: 10, value_bytes: 8, pinned: 0 },
-        warm_up: Duration::ZERO,
-        time: Duration::from_millis(500),
+async fn open_loop_measures_latency_from_scheduled_start() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind a port");
+    let endpoint = Endpoint {
+        address: listener.local_addr().expect("the listener is bound").to_string(),
+        tls: None,
     };
-    let target = Target { endpoints: vec![endpoint], pids: vec![std::process::id()], leader: None };
-    let load = Load::start(&target, &plan, &window).await.expect("it listens");
-    // The requests start when all connections are open, at most this long after the window.
-    let late_ms = window.begin.elapsed().as_secs_f64() * 1e3;
-    let counters = window.watch(&target).await;
+    let window = MeasurementWindow::new(Duration::ZERO, Duration::from_millis(500));
+    let stall_duration = Duration::from_millis(400);
+    tokio::spawn(run_stalling_server(listener, window.start + stall_duration));
+
+    let plan = RunPlan {
+        row: BenchRow { kind: LoadKind::Put, pacing: Pacing::OpenLoop(2000.0) },
+        key_space: KeySpace { key_count: 10, value_bytes: 8, pinned_revision: 0 },
+        warm_up: Duration::ZERO,
+        duration: Duration::from_millis(500),
+    };
+    let target =
+        LoadTarget { endpoints: vec![endpoint], pids: vec![std::process::id()], leader_pid: None };
+
+    let load = RunningLoad::start(&target, &plan, &window).await.expect("failed to connect");
+    // Requests start once all connections are open, at most this long after the window opens.
+    let connect_delay_ms = window.start.elapsed().as_secs_f64() * 1e3;
+    let counters = window.sample_counters(&target).await;
     load.wait().await;
-    let shown = window.result(&counters);
-    assert_eq!((shown.errors, shown.last_error.as_str()), (0, ""));
-    let counted = window.counts.lock().expect("nobody panicked").latency.len();
-    assert!((998.0 - 2.0 * late_ms..=1001.0).contains(&(counted as f64)), "{counted} of 1000");
-    assert!(shown.p50_ms >= 145.0 - late_ms / 2.0, "half of them waited longer: {shown:?}");
-    assert!(shown.max_ms >= 395.0 - late_ms, "the first waited for the stall's end: {shown:?}");
+
+    let result = window.summarize(&counters);
+    assert_eq!((result.errors, result.last_error.as_str()), (0, ""));
+    let sample_count = window.counts.lock().expect("the mutex is not poisoned").latency.len();
+    assert!(
+        (998.0 - 2.0 * connect_delay_ms..=1001.0).contains(&(sample_count as f64)),
+        "{sample_count} of 1000"
+    );
+    assert!(
+        result.p50_ms >= 145.0 - connect_delay_ms / 2.0,
+        "the median must reflect the stall: {result:?}"
+    );
+    assert!(
+        result.max_ms >= 395.0 - connect_delay_ms,
+        "the first request must wait for the whole stall: {result:?}"
+    );
 }

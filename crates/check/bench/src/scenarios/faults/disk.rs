@@ -1,4 +1,4 @@
-//! A file system on a loop device, which can hang and fill up for any program.
+//! A file system on a loop device that can be frozen or filled without the server's cooperation.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Room for two segments of the log, the reserve and a small db. The image is sparse.
+/// Large enough for two WAL segments, the reserve and a small database. The image is sparse.
 const DISK_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 4096;
 
-/// A mounted ext4. Dropping it removes it.
+/// A mounted ext4 image. Dropping it unmounts and deletes the image.
 pub(super) struct LoopDisk {
     path: PathBuf,
     is_frozen: AtomicBool,
@@ -22,11 +22,16 @@ impl LoopDisk {
     pub(super) fn mount(path: &Path) -> anyhow::Result<LoopDisk> {
         let disk = LoopDisk { path: path.to_owned(), is_frozen: AtomicBool::new(false) };
         fs::create_dir_all(path).with_context(|| path.display().to_string())?;
-        File::create(disk.image())?.set_len(DISK_BYTES)?;
-        run(Command::new("mkfs.ext4")
-            .args(["-q", "-m0", "-Elazy_journal_init=1"])
-            .arg(disk.image()))?;
-        run(Command::new("mount").arg("-oloop,noinit_itable").arg(disk.image()).arg(path))?;
+        File::create(disk.image_path())?.set_len(DISK_BYTES)?;
+
+        run_command(
+            Command::new("mkfs.ext4")
+                .args(["-q", "-m0", "-Elazy_journal_init=1"])
+                .arg(disk.image_path()),
+        )?;
+        run_command(
+            Command::new("mount").arg("-oloop,noinit_itable").arg(disk.image_path()).arg(path),
+        )?;
         Ok(disk)
     }
 
@@ -34,51 +39,55 @@ impl LoopDisk {
         &self.path
     }
 
-    fn image(&self) -> PathBuf {
+    fn image_path(&self) -> PathBuf {
         self.path.with_extension("img")
     }
 
-    /// Makes every write wait.
+    /// Blocks all writes until [`Self::thaw`] is called.
     pub(super) fn freeze(&self) -> anyhow::Result<()> {
         self.is_frozen.store(true, Ordering::SeqCst);
-        run(Command::new("fsfreeze").arg("--freeze").arg(&self.path))
+        run_command(Command::new("fsfreeze").arg("--freeze").arg(&self.path))
     }
 
     pub(super) fn thaw(&self) -> anyhow::Result<()> {
         if !self.is_frozen.swap(false, Ordering::SeqCst) {
             return Ok(());
         }
-        run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.path))
+        run_command(Command::new("fsfreeze").arg("--unfreeze").arg(&self.path))
     }
 
-    /// Takes all free blocks, as another program would.
+    /// Allocates all free blocks to a filler file, as a runaway process would.
     pub(super) fn fill(&self) -> anyhow::Result<()> {
-        let filler = File::options().create(true).append(true).open(self.path.join("filler"))?;
-        let mut step = DISK_BYTES;
-        while step >= BLOCK_BYTES {
-            if fallocate(&filler, FallocateFlags::empty(), filler.metadata()?.len(), step).is_err()
-            {
-                step /= 2;
+        let filler_file =
+            File::options().create(true).append(true).open(self.path.join("filler"))?;
+        let mut chunk_bytes = DISK_BYTES;
+        while chunk_bytes >= BLOCK_BYTES {
+            let offset = filler_file.metadata()?.len();
+            if fallocate(&filler_file, FallocateFlags::empty(), offset, chunk_bytes).is_err() {
+                chunk_bytes /= 2;
             }
         }
         Ok(())
     }
 
-    pub(super) fn make_room(&self) -> anyhow::Result<()> {
-        Ok(File::create(self.path.join("filler")).map(drop)?)
+    /// Undoes [`Self::fill`] by truncating the filler file.
+    pub(super) fn release_space(&self) -> anyhow::Result<()> {
+        File::create(self.path.join("filler"))?;
+        Ok(())
     }
 }
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        // A disk that was never mounted has nothing to undo.
+        // Errors are ignored, because the disk may never have been mounted.
         let _ = self.thaw();
-        let _ = run(Command::new("umount").arg("--lazy").arg(&self.path));
-        let _ = (fs::remove_file(self.image()), fs::remove_dir(&self.path));
+        let _ = run_command(Command::new("umount").arg("--lazy").arg(&self.path));
+        let _ = fs::remove_file(self.image_path());
+        let _ = fs::remove_dir(&self.path);
     }
 }
 
-fn run(command: &mut Command) -> anyhow::Result<()> {
+fn run_command(command: &mut Command) -> anyhow::Result<()> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     ensure!(
         output.status.success(),
