@@ -231,6 +231,7 @@ pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;
 /// Maximum number of keys read at a time for a chunked range response (Mainstay). Each key may
 /// keep a page in memory.
 // RENAME RANGE_PIECE_KEYS_MAX=RANGE_CHUNK_KEYS_MAX
+// RENAME RANGE_PIECE_KEYS_MAX=RANGE_CHUNK_KEYS_MAX
 pub const RANGE_PIECE_KEYS_MAX: usize = 2_048;
 /// Maximum number of keys in a range that a shard reads on its own thread (Mainstay).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;

@@ -66,7 +66,7 @@ fn json_log_line_matches_zap_format() {
     assert_eq!(head.len(), "{\"level\":\"info\",\"ts\":\"2006-01-02T15:04:05.000000Z\",".len());
 
     let (caller, tail) = tail.split_once(',').unwrap();
-    assert!(caller.starts_with("\"log/tests.rs:"), "{caller}");
+    assert!(caller.starts_with("\"logging/tests.rs:"), "{caller}");
     assert_eq!(
         tail,
         "\"msg\":\"starting now\",\"snapshot-catchup-entries\":5000,\"pre-vote\":true,\

@@ -27,10 +27,6 @@ use crate::authz::authorized::Authorized;
 pub use cluster::{Cluster, IfLeader};
 pub use mainstay_mvcc::RangeReply as RangeResult;
 
-// The tests import the implementation through this module.
-#[cfg(test)]
-pub(crate) use super::{LocalMember, Login};
-
 /// The message reported by `Status`, health probes and rejected requests when the disk is full.
 // RENAME DISK_IS_FULL=DISK_FULL_MESSAGE
 pub(crate) const DISK_IS_FULL: &str = "etcdserver: the disk of this member is full";

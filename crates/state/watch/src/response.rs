@@ -85,6 +85,7 @@ pub enum Body {
 
 /// A response for one watcher, or with watch id -1 for the whole stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Response=WatchReply
 pub struct Response {
     /// The watcher's id on its stream.
     pub watch_id: i64,

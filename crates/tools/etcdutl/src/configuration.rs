@@ -80,7 +80,7 @@ impl RaftConfiguration {
             state.voters.iter().chain(&state.voters_outgoing).copied().collect();
         let mut learners: BTreeSet<MemberId> = state.learners.iter().copied().collect();
 
-        let pending_indexes = self.index + 1..=last_index;
+        let pending_indexes = self.index.saturating_add(1)..=last_index;
         for entry in entries.iter().filter(|entry| pending_indexes.contains(&entry.index.0)) {
             let conf_change = ConfChangeV2::of_entry(entry).map_err(|_| {
                 to_failure(format!("log entry {} is not a membership change", entry.index))

@@ -17,6 +17,7 @@ use super::{Load, PREFIX, connect};
 
 /// Counts of what [`Load::verify`] checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Figures=VerificationStats
 pub struct Figures {
     /// Number of acknowledged operations.
     pub acknowledged: usize,
